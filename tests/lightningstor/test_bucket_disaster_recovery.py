@@ -22,6 +22,7 @@ from plasmacloud.common.s3_protocol.accounts import S3Account
 from plasmacloud.control.silence import silence
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.metadata.catalog import Catalog
+from plasmacloud.lightningstor.sites.status import read_backlog
 from support.wait import wait_until
 
 
@@ -56,6 +57,9 @@ def test_keys_and_intact_objects_of_the_chosen_time_come_back(tmp_path, webhook)
             source = Selection(named=(), tls=None).source(name)
             backup = await take_backup(client, place.below(name), source, machine="n1", key=None, trial=True, keep=9)
         return PointInTime(backup.taken_ns)
+
+    async def read_problem(client):
+        return (await read_backlog(client, "books")).progress.problem
 
     with S3Cluster(tmp_path, "--copies", "1", long_leases=True) as cluster:
         cluster.start("n1")
@@ -99,8 +103,11 @@ def test_keys_and_intact_objects_of_the_chosen_time_come_back(tmp_path, webhook)
         time.sleep(2.5)  # Without the silence, replication and webhooks would have had their turns by now.
         assert keys(root, "offsite") == webhook.keys == []
         cluster.run("backup", "resume", "--yes")
-        wait_until(lambda: keys(root, "offsite") == ["ledger"], "replication has resumed")
         wait_until(lambda: "new" in webhook.keys, "webhooks have resumed")
+        wait_until(lambda: "restored from a backup" in call(read_problem), "replication waits for the operator")
+        assert keys(root, "offsite") == []
+        cluster.run("s3", "bucket", "replicate", "books", "s3://offsite", env=cluster.variables())
+        wait_until(lambda: keys(root, "offsite") == ["ledger"], "replication has resumed")
 
 
 def test_a_point_in_time_includes_the_backups_of_its_own_run():

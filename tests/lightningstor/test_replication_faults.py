@@ -13,11 +13,13 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 from virtual_sites import TwoSites
 
+from plasmacloud.backup.services.object_settings import as_restored
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.identity.project_limits import LIMITS, ProjectLimits
-from plasmacloud.lightningstor.records import now_ms
+from plasmacloud.lightningstor.records import BUCKETS, SiteRole, now_ms
 from plasmacloud.lightningstor.sites import administration
 from plasmacloud.lightningstor.sites.roles import Mode, SourceReport
+from plasmacloud.lightningstor.sites.status import read_status
 from support.virtual_time import in_virtual_time
 
 TAGS = b"<Tagging><TagSet><Tag><Key>n</Key><Value>%d</Value></Tag></TagSet></Tagging>"
@@ -271,3 +273,45 @@ async def test_a_destination_that_was_not_demoted_accepts_no_write_that_it_would
         await administration.stop_replication(sites.a.s3.catalog, "data")
         await asyncio.sleep(3)
         await sites.b.s3.ok("PUT /data/replica", b"b")
+
+
+async def change_after_a_restore(sites):
+    """Leave site A with a restored record, and with changes of two objects of which only site B has a version."""
+    for key in ("expired", "written"):
+        await sites.a.s3.ok(f"PUT /data/{key}", b"only at b")
+    assert await sites.catch_up()
+    await sites.crash()
+    await sites.a.client.put(key := BUCKETS + b"data", as_restored((await sites.a.client.get(key)).first.value))
+    await sites.a.s3.ok("DELETE /data/expired")
+    await sites.a.s3.ok("PUT /data/written", b"a")
+    await sites.catch_up(within_s=15)
+    assert await sizes_at(sites.b) == {"expired": 9, "written": 9}
+
+
+async def sizes_at(site):
+    return {key.partition("-")[0]: state[0] for key, state in (await site.state()).items()}
+
+
+@in_virtual_time
+async def test_a_restored_bucket_sends_nothing_until_its_destination_is_set_again(tmp_path):
+    async with TwoSites(tmp_path) as sites:
+        remote = replace((await sites.a.s3.catalog.bucket("data")).remote, seeded=False)
+        await change_after_a_restore(sites)
+        status = await read_status(sites.a.client, await sites.a.s3.catalog.bucket("data"))
+        assert status.blocked
+        assert "restored from a backup" in status.problem
+        await administration.start_replication(sites.a.s3.catalog, "data", remote)
+        assert await sites.catch_up()
+        assert await sizes_at(sites.b) == {"written": 1}
+
+
+@in_virtual_time
+async def test_a_restored_bucket_follows_its_promoted_replica_and_replaces_none_of_its_objects(tmp_path):
+    async with TwoSites(tmp_path) as sites:
+        await change_after_a_restore(sites)
+        await administration.promote(sites.b.s3.catalog, "data")
+        assert await sites.catch_up()
+        await asyncio.sleep(5)
+        assert await sizes_at(sites.b) == {"expired": 9, "written": 9, "written.conflict": 1}
+        bucket = await sites.a.s3.catalog.bucket("data")
+        assert (bucket.site.role, bucket.remote.restored) == (SiteRole.FOLLOWING, False)

@@ -14,7 +14,7 @@ from plasmacloud.backup.coverage import unstarted_copies
 from plasmacloud.backup.inventory import read_incarnations, read_names, read_sources
 from plasmacloud.backup.records import ACCESS, EXCLUDED, FOLDERS, LOST, REPORTS, UNSEARCHED
 from plasmacloud.backup.restore import PointInTime
-from plasmacloud.backup.services.object_settings import OBJECT_SETTINGS, without_seeding
+from plasmacloud.backup.services.object_settings import OBJECT_SETTINGS, as_restored
 from plasmacloud.base import store_keys
 from plasmacloud.base.keys import prefix_end
 from plasmacloud.base.tls import TlsFiles
@@ -124,7 +124,7 @@ async def declare_disks_lost(client: Client, point: PointInTime | None = None) -
     await _delete_except(client, objects.PREFIX, [(each, prefix_end(each)) for each in _KEPT_OF_OBJECTS])
     await client.delete(store_keys.S3, prefix=True)
     async for bucket in client.scan(objects.BUCKETS, prefix=True, page=50):
-        await client.put(bucket.key, without_seeding(bucket.value))
+        await client.put(bucket.key, as_restored(bucket.value))
     lost = await read_names(client, LOST)
     await _delete_except(client, store_keys.FLAREDB.encode(), [(each, prefix_end(each)) for each in _KEPT_OF_METRICS])
     region_map = await read_map(client)

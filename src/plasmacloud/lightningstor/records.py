@@ -296,6 +296,7 @@ class Healing(msgspec.Struct, frozen=True, kw_only=True):
 class RemoteBucket(msgspec.Struct, frozen=True):
     """A bucket's replication target. ``seeded`` means that the existing objects have been put into the outbox.
 
+    ``restored`` means that the bucket's objects come from a backup, so the target may have the only newer ones.
     Only the previous release reads ``guarded``. Without it, that release would neither refill nor check the target.
     """
 
@@ -305,6 +306,7 @@ class RemoteBucket(msgspec.Struct, frozen=True):
     deletes: bool
     seeded: bool = False
     guarded: bool = True
+    restored: bool = False
 
     @property
     def address(self) -> tuple[str, str, str]:

@@ -55,13 +55,13 @@ async def restore_object_settings(client: Client, metadata: Client, manifest: Ma
         if key.startswith(SEALED_RECORDS.encode()):
             await client.put(key, value)
             continue
-        record = without_seeding(value) if key.startswith(records.BUCKETS) else value
+        record = as_restored(value) if key.startswith(records.BUCKETS) else value
         await write_settings(metadata, [missing(key)], [put(key, record)])
     return [records.decode_bucket(value).name for key, value in saved if key.startswith(records.BUCKETS)]
 
 
-def without_seeding(record: bytes) -> bytes:
-    """Return a bucket's record with its first replication marked as done, since that would overwrite the replica."""
+def as_restored(record: bytes) -> bytes:
+    """Return the record of a bucket whose objects were lost. Its replication is held, because the replica is newer."""
     bucket = records.decode_bucket(record)
-    remote = bucket.remote and msgspec.structs.replace(bucket.remote, seeded=True)
+    remote = bucket.remote and msgspec.structs.replace(bucket.remote, seeded=True, restored=True)
     return rewrite(record, msgspec.structs.replace(bucket, remote=remote))

@@ -33,6 +33,10 @@ _FOREIGN_INTERVAL_S: Final = 60.0
 _STATE_TIMEOUT_S: Final = 15.0
 _REPORT_INTERVAL_S: Final = 5.0
 _ABORT_TIMEOUT_S: Final = 2.0
+_RESTORED: Final = (
+    "it was restored from a backup, and sends nothing, because the destination may have newer objects; promote the "
+    "destination and fail back, or copy what you need from it and repeat `plasma s3 bucket replicate`"
+)
 
 log = get_logger("s3")
 
@@ -128,6 +132,10 @@ class BucketLink:
             self._workers.pause()
             self._problem = roles.describe_blockage(site, peer.site)
             return
+        if remote.restored and mode is not Mode.MERGE:
+            self._workers.pause()
+            self._problem = _RESTORED
+            return
         if not remote.seeded:
             if site.role is not SiteRole.FOLLOWING:  # As with a scan, it could undo the promoted site's deletions.
                 await self._backfill.seed()
@@ -169,7 +177,8 @@ class BucketLink:
         """Start to accept the promoted site's data once it has every change that exists only here."""
         name = self._bucket.name
         if not await requeue_outdated(self._client, name) and not await count_pending(self._client, name):
-            await self._update(self._remote, replace(self._bucket.site, role=SiteRole.FOLLOWING))
+            following = replace(self._bucket.site, role=SiteRole.FOLLOWING)
+            await self._update(replace(self._remote, restored=False), following)
 
     async def _update(self, remote: RemoteBucket, site: Site) -> None:
         """Change the bucket's record, unless the operator has changed its replication meanwhile."""

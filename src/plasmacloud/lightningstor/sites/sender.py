@@ -81,11 +81,13 @@ class ObjectSender:
         if version.sealed_key.startswith(BY_CUSTOMER):
             return Withheld(key, CUSTOMER_KEY, "only the client has the encryption key (SSE-C)")
         mark, is_backfill = mark_of(version)._replace(source=route.source), pending.cause is not Cause.CHANGE
+        # A change of a restored object was made without knowing the destination's version, so it must lose a conflict.
+        changed_ms = 0 if route.remote.restored else pending.changed_ms or now_ms()
         write = ReplicatedWrite(
             route.mode,
             "" if route.peer is None else route.peer.site.promotion,
             mark,
-            mark.written_ms if is_backfill else pending.changed_ms or now_ms(),
+            mark.written_ms if is_backfill else changed_ms,
             backfill=is_backfill,
             overwrite=pending.cause is Cause.OVERWRITE,
             token=route.token,
