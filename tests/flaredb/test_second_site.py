@@ -89,7 +89,10 @@ def test_a_returning_site_overwrites_nothing_and_gets_its_role_back(flare, first
     wait_until(lambda: second.write({}) == 204, "the refused failback has ended its pause")
     assert second.samples() == HISTORY | newer
 
-    second.run("switchover", "--keep-extra")
+    flare.run("kv", "put", records.KNOWN + "n2", json.dumps({"id": 2, "path": "", "identity": ""}))
+    assert "--stopped n2" in second.run("switchover", "--keep-extra", code=1)
+    second.run("switchover", "--keep-extra", "--stopped", "n2")
+    flare.run("kv", "del", records.KNOWN + "n2")
     assert second.write({}) == 503
     second.run("switchover")
     later = {("1", 8000): 8.0}

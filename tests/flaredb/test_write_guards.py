@@ -102,7 +102,10 @@ def test_samples_expire_only_under_current_settings_and_with_final_rollups(monke
 
 @pytest.mark.parametrize(
     "error",
-    ["not a standby", "not caught up", "another failback", "earlier writes", "missing", "refused", "pause expired"],
+    [
+        *("not a standby", "not caught up", "another failback", "earlier writes", "missing", "refused"),
+        *("pause expired", "offline: early;", "offline: late;"),
+    ],
 )
 def test_a_failback_stops_at_each_sign_that_the_standby_may_lack_samples(monkeypatch, error):
     false = {"another failback": missing(PAUSED + "t"), "pause expired": mod_revision(PAUSED + "t") == 7}
@@ -113,16 +116,21 @@ def test_a_failback_stops_at_each_sign_that_the_standby_may_lack_samples(monkeyp
     )
     result = Mock(missing=Mock(samples=int(error == "missing")), different=Mock(samples=0))
     stores = {1: Mock(site_revision=7), 2: Mock(site_revision=6 if error == "earlier writes" else 7)}
-    monkeypatch.setattr(promotion, "read_map", AsyncMock(return_value=Mock(stores=stores)))
+    known = {"early": Mock(id=1), "late": Mock(id=2), "stopped": Mock(id=3)}
+    before = Mock(known=known, stores={2: stores[2]} if "early" in error else stores)
+    paused = Mock(known=known, stores={1: stores[1]} if "late" in error else stores)
+    monkeypatch.setattr(promotion, "read_map", AsyncMock(return_value=paused))
     monkeypatch.setattr(promotion, "poll", lambda condition, _: condition())
     for name, fake in {
         "poll": AsyncMock(return_value=error != "not a standby"),
         "flush": AsyncMock(side_effect=lambda *_: not (error == "not caught up" and client.txn.called)),
         "read_link": AsyncMock(return_value=Mock() if error == "refused" else link),
         "Comparer": Mock(return_value=Mock(run=AsyncMock(return_value=result))),
+        "read_map": AsyncMock(return_value=before),
         "comparable": MagicMock(),
         "replace": Mock(),
     }.items():
         monkeypatch.setattr(switchover, name, fake)
+    failback = switchover.Switchover(client, link, None, 1, Mock(), stopped=["stopped"])
     with pytest.raises(MetricsError, match=error):
-        asyncio.run(switchover.Switchover(client, link, None, 1, Mock())._hand_over(None, [], 2, keep_extra=True))
+        asyncio.run(failback._hand_over(None, [], 2, keep_extra=True))

@@ -111,6 +111,7 @@ def promote(settings: CloudSettings, name: str) -> None:
 )
 @click.argument("name")
 @option("--keep-extra", is_flag=True, help="Accept samples that only the other site has, and copy them here.")
+@option("--stopped", multiple=True, metavar="SERVER", help="Confirm that an offline metrics server does not run.")
 @duration_option(
     "--within",
     "wait_s",
@@ -120,12 +121,13 @@ def promote(settings: CloudSettings, name: str) -> None:
 @_match
 @_token_file
 @cloud_command
-def switchover(settings: CloudSettings, name: str, **given: Any) -> None:
+def switchover(settings: CloudSettings, name: str, stopped: tuple[str, ...], **given: Any) -> None:
     """Hand a tenant back to the other site.
 
     Run this at the promoted site, once each site forwards the tenant to the other. The command compares the sites,
     pauses writes, sends the last samples and makes this site the standby. If it is interrupted, run it again.
     """
+    given |= {"stopped": stopped} if stopped else {}  # An older API server refuses the field.
     url = _follow(settings, name, "failback", **given)["url"]
     click.echo(f"this site is the standby of tenant {name}; point its clients at {url}")
 

@@ -52,11 +52,13 @@ class BothSites(NamedTuple):
                     return await comparer.run()
             return result
 
-    async def fail_back(self, wait_s: float, progress: Callable[[str], None], *, keep_extra: bool) -> str:
+    async def fail_back(
+        self, wait_s: float, progress: Callable[[str], None], *, keep_extra: bool, stopped: Sequence[str] = ()
+    ) -> str:
         """Make the other site the primary, and return its URL."""
         selectors = self._selectors()
         async with self._connected() as (link, local, destination):
-            await Switchover(self.client, link, destination, wait_s, progress).run(
+            await Switchover(self.client, link, destination, wait_s, progress, stopped).run(
                 local, selectors, keep_extra=keep_extra
             )
             return destination.account.url

@@ -11,7 +11,7 @@ from plasmacloud.base.waiting import wait_until
 from plasmacloud.client import Client, Txn
 from plasmacloud.flaredb.errors import RegionUnavailable
 from plasmacloud.flaredb.operations import read_map
-from plasmacloud.flaredb.records import RemoteAccount
+from plasmacloud.flaredb.records import RegionMap, RemoteAccount
 from plasmacloud.flaredb.sites.roles import SiteRecord
 from plasmacloud.flaredb.sites.state import Link, flush_key, read_link
 
@@ -50,14 +50,21 @@ async def flush(client: Client, name: str, timeout_s: float) -> bool:
     return await poll(is_flushed, timeout_s)
 
 
-async def wait_for_stores(client: Client, revision: int, outcome: str, timeout_s: float) -> None:
-    """Wait until all stores respect a site record, and have finished the writes that they admitted before it."""
+async def wait_for_stores(client: Client, revision: int, outcome: str, timeout_s: float) -> RegionMap:
+    """Wait until all online stores respect a site record, and have finished the writes that they admitted before it.
+
+    Return the map that has shown this.
+    """
+    now = RegionMap({})
 
     async def all_respect_it() -> bool:
-        return all(store.site_revision >= revision for store in (await read_map(client)).stores.values())
+        nonlocal now
+        now = await read_map(client)
+        return all(store.site_revision >= revision for store in now.stores.values())
 
     if not await poll(all_respect_it, timeout_s):
         raise RegionUnavailable(f"{outcome}; a store has not finished its earlier writes", hint="repeat the command")
+    return now
 
 
 async def poll(condition: Callable[[], Awaitable[bool]], timeout_s: float) -> bool:

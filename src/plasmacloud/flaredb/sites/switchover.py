@@ -8,7 +8,7 @@ which learns of that from its own forwarder, even if the command is gone by then
 import asyncio
 import contextlib
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from typing import Final
 
 from msgspec.structs import replace
@@ -17,7 +17,8 @@ from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.client import Client, Txn, missing, mod_revision, put
 from plasmacloud.flaredb.errors import MetricsError, RegionUnavailable
 from plasmacloud.flaredb.labels import LabelMatcher
-from plasmacloud.flaredb.records import PAUSED
+from plasmacloud.flaredb.operations import read_map
+from plasmacloud.flaredb.records import PAUSED, RegionMap
 from plasmacloud.flaredb.remote import MetricsRemote
 from plasmacloud.flaredb.sites.comparison import Comparer, Comparison, comparable
 from plasmacloud.flaredb.sites.destination import Destination
@@ -32,11 +33,21 @@ _UNCHANGED: Final = "this site is still the primary"
 
 
 class Switchover:
-    """The failback of one tenant to its identified ``destination``. ``wait_s`` limits the wait for the standby."""
+    """The failback of one tenant to its identified ``destination``. ``wait_s`` limits the wait for the standby.
+
+    ``stopped`` names the offline stores of which the operator knows that they do not run.
+    """
 
     def __init__(
-        self, client: Client, link: Link, destination: Destination, wait_s: float, progress: Callable[[str], None]
+        self,
+        client: Client,
+        link: Link,
+        destination: Destination,
+        wait_s: float,
+        progress: Callable[[str], None],
+        stopped: Collection[str] = (),
     ) -> None:
+        self._stopped = stopped
         self._client, self._link, self._destination = client, link, destination
         self._name, self._wait_s, self._progress = link.tenant.name, wait_s, progress
 
@@ -61,6 +72,7 @@ class Switchover:
         client, link, key = self._client, self._link, PAUSED + self._name
         if not link.site.term.epoch:
             raise MetricsError(f"tenant {self._name} was never promoted here", hint="run this at the promoted site")
+        self._check_stores(await read_map(client))
         self._progress("waiting for the other site to catch up")
         if not await self._destination_becomes(Role.STANDBY):
             raise MetricsError(
@@ -78,7 +90,7 @@ class Switchover:
             pause = await client.txn(Txn().when(missing(key)).then(put(key, lease=lease.id)))
             if not pause.succeeded:
                 raise RegionUnavailable(f"another failback of tenant {self._name} is in progress")
-            await wait_for_stores(client, pause.header.revision, _UNCHANGED, _STEP_S)
+            self._check_stores(await wait_for_stores(client, pause.header.revision, _UNCHANGED, _STEP_S))
             recent = replace(history, start=history.end + 1, end=time.time_ns() // 1_000_000)
             await self._flush(_STEP_S)
             result = await _within_pause(comparer.run(recent))
@@ -97,6 +109,16 @@ class Switchover:
                 await client.txn(link.update(site=site).when(mod_revision(key) == pause.header.revision))
             ).succeeded:
                 raise RegionUnavailable("the failback was not executed: the pause expired or the settings changed")
+
+    def _check_stores(self, now: RegionMap) -> None:
+        """Refuse while a store may be cut off from ChainFire: it would miss the pause, and keep accepting samples."""
+        offline = (name for name, known in now.known.items() if known.id not in now.stores)
+        if names := sorted(set(offline).difference(self._stopped)):
+            options = " ".join(f"--stopped {name}" for name in names)
+            raise MetricsError(
+                f"metrics servers that may still accept samples are offline: {', '.join(names)}; {_UNCHANGED}",
+                hint=f"reconnect them, or make sure that they do not run and pass {options}",
+            )
 
     def _check(self, result: Comparison, *, keep_extra: bool) -> None:
         compare = f"`plasma flaredb tenant compare {self._name}` shows them"

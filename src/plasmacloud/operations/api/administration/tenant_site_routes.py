@@ -34,10 +34,14 @@ class TenantComparison(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
 
 
 class TenantFailback(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """``match`` limits the comparison. ``keep_extra`` copies the samples that only the other site has."""
+    """``match`` limits the comparison. ``keep_extra`` copies the samples that only the other site has.
+
+    ``stopped`` names the offline metrics servers that are known not to run.
+    """
 
     match: tuple[str, ...] = ()
     keep_extra: bool = False
+    stopped: tuple[str, ...] = ()
     wait_s: Seconds = 600.0
 
 
@@ -89,7 +93,9 @@ class TenantSiteRoutes(Controller):
         both_sites = await _prepare(name, client, request.scope)
         async with following(request) as follower, recording_in_cloud(client, "failback", name, "tenant") as task:
             sites = both_sites(client, name, data.match, pools.tls, follower.token_file)
-            url = await sites.fail_back(data.wait_s, task.tee(follower.say), keep_extra=data.keep_extra)
+            url = await sites.fail_back(
+                data.wait_s, task.tee(follower.say), keep_extra=data.keep_extra, stopped=data.stopped
+            )
             task.result = "this site is the standby"
         return {"url": url}
 
