@@ -2,7 +2,7 @@
 
 import asyncio
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, patch
 
 import msgspec
 import pytest
@@ -17,7 +17,7 @@ from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.network_names import ip_address, network_of, nics_of, uses_switch
 from plasmacloud.vmc.model.records import Owner, Phase, VmSpec, Volume
 from plasmacloud.vmc.model.replica_status import ReplicaStatus
-from plasmacloud.vmc.model.site_roles import Role, SiteLink, after_report, with_survivors
+from plasmacloud.vmc.model.site_roles import TOMBSTONES, Role, SiteLink, after_report, with_survivors
 from plasmacloud.vmc.model.start_order import in_start_order
 from plasmacloud.vmc.model.storage_records import DiskServer
 from plasmacloud.vmc.service.visibility import _visible_value
@@ -28,6 +28,7 @@ from plasmacloud.vmc.sites.peer import SiteAddress
 from plasmacloud.vmc.sites.status import site_status
 from plasmacloud.vmc.sites.transfer import Throttle
 from plasmacloud.vmc.storage.builtin.decisions.site_steps import may_start
+from support.memory_store import MemoryClient
 
 S = 10**9
 PRIMARY = SiteLink(role=Role.PRIMARY, promotions=("p",), store_id="1", hosts=("h1",))
@@ -196,22 +197,56 @@ def test_backups_cover_standbys_but_not_the_copies_of_a_rehearsal(role):
     assert bool(vms_with_disks(Inventory(hosts={}, pools={}, vms={"db": vm}))) == (role is Role.STANDBY)
 
 
-@pytest.mark.parametrize(("in_backup", "in_store"), [(PRIMARY, None), (STANDBY, None), (None, PRIMARY)])
-def test_a_restored_vm_stays_fenced_whatever_the_other_site_reports_but_a_copy_starts(in_backup, in_store, monkeypatch):
-    monkeypatch.setattr(vm_restore, "restoring_ec2_records", AsyncMock(return_value=()))
-    monkeypatch.setattr(vm_restore.vm_service, "create", create := AsyncMock())
-    old = replace(SPEC, site=in_backup, running=True)
+DETACHED = SiteLink(role=Role.DETACHED, promotions=("p",))
+TOMBSTONE = {TOMBSTONES + SPEC.uuid: replace(DETACHED, role=Role.DELETED)}
 
-    def restore(spec):
-        job = vm_restore.VmRestore(None, None, lambda _: None, site=in_store)
-        asyncio.run(job._create(vm_restore.SavedVm(old, None), spec, vm_restore.Txn()))
-        return create.call_args.args[1].running, create.call_args.kwargs["site"]
 
-    running, link = restore(old)
+def reported(link):
+    peer = records.SiteReport(former={SPEC.uuid: records.ReportedVm("", link)})
+    return {records.OBSERVATIONS: records.Observations(peer=peer)}
+
+
+def restore(old, uuid=SPEC.uuid, in_store=None, stored=()):
+    """Return whether a VM runs after its restore under this UUID, and its link."""
+
+    async def main():
+        client = MemoryClient()
+        for key, record in dict(stored).items():
+            await client.put(key, msgspec.json.encode(record))
+        job = vm_restore.VmRestore(client, None, lambda _: None, site=in_store)
+        await job._create(vm_restore.SavedVm(old, None), replace(old, uuid=uuid), vm_restore.Txn())
+
+    with patch.object(vm_restore.vm_service, "create") as create:
+        asyncio.run(main())
+    return create.call_args.args[1].running, create.call_args.kwargs["site"]
+
+
+@pytest.mark.parametrize(
+    ("in_backup", "in_store", "stored"),
+    [
+        (PRIMARY, None, {}),
+        (STANDBY, None, {}),
+        (None, PRIMARY, {}),
+        (None, None, TOMBSTONE),
+        (None, None, {TOMBSTONES + SPEC.uuid[:6] + "00" + SPEC.uuid[8:]: replace(DETACHED, role=Role.DISCARDED)}),
+        (None, None, reported(DETACHED)),
+        (DETACHED, None, TOMBSTONE | reported(replace(DETACHED, promotions=("p", "q")))),
+    ],
+)
+def test_a_restored_vm_stays_fenced_whatever_the_other_site_reports_but_a_copy_starts(in_backup, in_store, stored):
+    old = replace(SPEC, running=True).with_site_link(in_backup)
+    running, link = restore(old, SPEC.uuid, in_store, stored)
     assert (running, link.resume) == (False, True)
     for peer in (None, STANDBY, replace(PRIMARY, promotions=("p", "q"))):
         assert after_report(link, peer, "", 1, ("h1",)).role is Role.FENCED
-    assert restore(replace(old, uuid="f" + old.uuid[1:])) == (True, None)
+    assert restore(old, "f" + old.uuid[1:], in_store, stored) == (True, None)
+
+
+@pytest.mark.parametrize(
+    ("in_backup", "stored"), [(DETACHED, TOMBSTONE), (None, {TOMBSTONES + SPEC.uuid[:-1] + "0": DETACHED})]
+)
+def test_a_restored_vm_starts_if_it_has_not_been_replicated_since_its_backup(in_backup, stored):
+    assert restore(replace(SPEC, running=True).with_site_link(in_backup), stored=stored) == (True, None)
 
 
 @pytest.mark.parametrize(

@@ -45,6 +45,7 @@ from plasmacloud.vmc.model.trash import TRASH
 from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.adoption import list_orphans, network_warnings
 from plasmacloud.vmc.service.vms.memberships import reassociate
+from plasmacloud.vmc.sites.traces import read_later_link
 from plasmacloud.vmc.tasks.goals import follow_live_restore
 
 _OLD_DISK_S: Final = 15.0
@@ -135,7 +136,7 @@ class VmRestore:
         is_original = is_same_vm(spec.uuid, saved.spec.uuid) and spec.project == saved.spec.project
         if is_original:
             also = also.then(*await restoring_ec2_records(self._client, spec, saved.ec2))
-        site = self._site_link(saved.spec, spec)
+        site = await self._site_link(saved.spec, spec)
         spec = replace(with_origins(spec, saved.spec), running=spec.running and site is None)
         wanted = spec
         spec = await vm_service.create(
@@ -153,8 +154,10 @@ class VmRestore:
                 await reassociate(self._client, spec, reference, saved.floating[reference.name], self._say)
         return spec
 
-    def _site_link(self, old: VmSpec, spec: VmSpec) -> SiteLink | None:
-        if (link := old.site or self._site) is None or not is_same_vm(spec.uuid, old.uuid):
+    async def _site_link(self, old: VmSpec, spec: VmSpec) -> SiteLink | None:
+        if not is_same_vm(spec.uuid, old.uuid):
+            return None
+        if (link := old.site or self._site or await read_later_link(self._client, old)) is None:
             return None
         return from_backup(link, resume=spec.running or (self._recovering and link.resume))
 
