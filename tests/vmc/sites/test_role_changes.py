@@ -56,7 +56,9 @@ from plasmacloud.vmc.sites.records import (
     SiteSettings,
     StandbyProgress,
 )
+from plasmacloud.vmc.sites.transfer import Transfer
 from plasmacloud.vmc.storage.shared.images import rounds
+from plasmacloud.vmc.storage.shared.images.protocol import TakeSnapshot
 from support.virtual_time import in_virtual_time, running
 
 PRIMARY = SiteLink(role=Role.PRIMARY, promotions=("start",), store_id=f"{STORE_ID:x}", term="primary", hosts=("old",))
@@ -367,6 +369,94 @@ async def test_a_round_is_committed_and_reported_only_if_it_continues_the_standb
         await asyncio.sleep(0.5)
     assert cloud.has_received(rounds.Commit) == bool(progress.data_ns) == is_committed
     assert progress.drained == ("last" if is_committed else "")
+
+
+@contextlib.asynccontextmanager
+async def following(cloud, progress, last_rollback=lambda: ""):
+    """Follow an idle source, whose definition has this `VmSpec.last_rollback`, for a few rounds."""
+
+    def open_disk(_uuid):
+        def replies():
+            sent = definition(last_rollback=last_rollback())
+            yield rounds.Contents(SIZES, sent)
+            while True:
+                before, sent = sent, definition(last_rollback=last_rollback())
+                yield rounds.Round(definition=b"" if sent == before else sent, checkpoint=1)
+
+        frames = map(msgspec.msgpack.encode, replies())
+        return contextlib.nullcontext(mock.AsyncMock(receive=mock.AsyncMock(side_effect=frames)))
+
+    async def mirror():
+        while True:
+            site.specs = {UUID: cloud.spec}
+            await asyncio.sleep(0.1)
+
+    site = Site(cloud, None, FENCE, peer=SimpleNamespace(open_disk=open_disk), specs={UUID: cloud.spec})
+    async with running(mirror()), running(follow(site, UUID, progress)):
+        await asyncio.sleep(3)
+        yield
+
+
+def snapshots_and_commits(cloud):
+    """Return the kind of each snapshot, and the `VmSpec.last_rollback` of each commit, without repeated commits."""
+    events = []
+    for call in cloud.calls:
+        if isinstance(call, TakeSnapshot):
+            events.append(call.name[:5])
+        elif isinstance(call, rounds.Commit):
+            rollback = msgspec.json.decode(call.contents.definition, type=VmDefinition).spec.last_rollback
+            events += [rollback] * (events[-1:] != [rollback])
+    return events
+
+
+@pytest.mark.parametrize("is_connected", [True, False])
+@pytest.mark.parametrize(("rollback", "kind"), [("0:promoted", "unsen"), ("7:snapshot", "undo~")])
+@in_virtual_time
+async def test_a_standby_saves_its_data_once_before_it_follows_its_source_back_in_time(rollback, kind, is_connected):
+    cloud = VirtualCloud(pair, link(STANDBY), servers(standby=rounds.Contents(SIZES, definition(), began_ns=1)))
+    source = SimpleNamespace(rollback="" if is_connected else rollback)
+    async with following(cloud, StandbyProgress(), lambda: source.rollback):
+        source.rollback = rollback
+        await asyncio.sleep(5)
+    async with following(cloud, StandbyProgress(), lambda: rollback):
+        assert snapshots_and_commits(cloud) == [*[""] * is_connected, kind, rollback]
+
+
+@in_virtual_time
+async def test_a_standby_that_cannot_save_its_data_keeps_it_until_the_operator_discards_it():
+    standby, progress = rounds.Contents(SIZES, definition(), began_ns=1), StandbyProgress()
+    cloud = VirtualCloud(pair, link(STANDBY), observe(PRIMARY), servers(standby=standby))
+    with mock.patch.object(standbys, "ensure_snapshot", side_effect=SiteError("no space")):
+        async with following(cloud, progress, lambda: "0:promoted"):
+            assert "site demote --discard web" in progress.problem
+            assert snapshots_and_commits(cloud) == []
+            await operations.demote(cloud, NAMED, dry_run=False, discard=True)
+            await asyncio.sleep(15)
+    assert snapshots_and_commits(cloud) == ["0:promoted"]
+
+
+@in_virtual_time
+async def test_no_lag_is_reported_from_before_an_outdated_replica_of_the_standby_was_promoted():
+    async def claims():
+        observe(PRIMARY, **msgspec.structs.asdict(progress))(cloud)
+        sent = (await operations.read_report(cloud, InventoryReader())).progress.standbys[UUID]
+        return (await operations.read_view(cloud)).status(cloud.spec, cloud.spec.site).lag_s is not None, sent.data_ns
+
+    cloud, progress = VirtualCloud(pair, link(STANDBY)), StandbyProgress()
+    async with following(cloud, progress):
+        assert all(await claims())
+    edit(SPEC_KEY, last_rollback="0:promoted")(cloud)
+    assert await claims() == (False, 0)
+    assert await operations.promote(cloud, NAMED, dry_run=True), "its data is old, but complete"
+
+    cloud.standby = rounds.Contents(SIZES, began_ns=5)
+    with mock.patch.object(Transfer, "begin", side_effect=SiteError("the link is down")):
+        async with following(cloud, progress):
+            assert await claims() == (True, 5)
+    async with following(cloud, progress):
+        edit(SPEC_KEY, last_rollback="0:the connection survives")(cloud)
+        await asyncio.sleep(5)
+        assert all(await claims())
 
 
 @in_virtual_time

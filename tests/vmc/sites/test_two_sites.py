@@ -167,6 +167,7 @@ def test_replication_continues_through_changed_disks_a_migration_and_a_rollback(
     a.ok("vm", "snapshot", "rollback", "db", "before")
     a.ok("vm", "start", "db")
     a.wait_until_equal()
+    assert len(set(re.findall(r"undo~\w+", b.ok("vm", "snapshot", "list", "db", "--undo")))) == 1
 
 
 def test_a_deleted_disk_leaves_the_standby(sites):

@@ -58,8 +58,8 @@ def is_trashed(name: str) -> bool:
     return name.endswith(_PROJECT)
 
 
-def undo_snapshot_name() -> str:
-    return _UNDO + _stamp()
+def undo_snapshot_name(suffix: str = "") -> str:
+    return _UNDO + (suffix or _stamp())
 
 
 def disk_snapshot_name(disk: str) -> str:

@@ -99,10 +99,14 @@ class _Follower:
             spec = await standbys.prepare_volumes(site.client, spec, offered.sizes)
             async with open_disk_channel(site.client, site.tls, spec, link) as standby:
                 committed = await call(standby, rounds.Describe(), rounds.Contents)
-                if link.saves_unsent:
+                if not progress.describes(spec):
+                    progress.data_ns, progress.drained = 0, ""
+                progress.data_ns = max(progress.data_ns, committed.began_ns) if committed.sizes else 0
+                progress.last_rollback = spec.last_rollback
+                spec = await standbys.note_rollback(site.client, spec, committed, offered)
+                if spec.site is not None and spec.site.saves_unsent:
                     progress.activity = "saving its own data in a snapshot"
                     spec = await standbys.save_unsent(site.client, spec, committed, site.tls)
-                progress.data_ns = max(progress.data_ns, committed.began_ns) if committed.sizes else 0
                 if gone := await standbys.replaced_volumes(site.client, spec, committed, offered):
                     sizes = {name: size for name, size in committed.sizes.items() if name not in gone}
                     await call(standby, rounds.Commit(replace(committed, sizes=sizes)), rounds.Contents)
@@ -118,13 +122,18 @@ class _Follower:
                     await asyncio.sleep(max(_GAP_S, began_s + _ROUND_S - time.monotonic()))
                     if self._uuid not in site.specs:
                         raise SiteError("the standby has been deleted")
+                    if not progress.describes(site.specs[self._uuid]):
+                        return  # The next connection asks the promoted replica for its last commit.
 
     async def _round(self, transfer: Transfer, spec: VmSpec) -> None:
         progress = self._progress
         requests = {link.comparison: link.repair for link in self._links(spec, transfer.definition) if link.comparison}
         pending = {request: repair for request, repair in requests.items() if request not in progress.compared}
+        before = transfer.definition
         await transfer.begin(compare=bool(pending))
         self._links(spec, transfer.definition)
+        if standbys.last_rollback_in(transfer.definition) != standbys.last_rollback_in(before):
+            raise SiteError("the source has gone back in time, so the standby first saves its own data")
         await transfer.finish()
         progress.problem, self._failures = "", 0
         await self._apply(spec, transfer.committed)

@@ -119,6 +119,9 @@ async def read_report(client: Client, reader: InventoryReader, starting: Collect
     for spec, link in (*records.detached_vms(inventory), *linked_vms(inventory)):
         name, is_up = "" if link.role in FORMER else spec.name, records.is_up(inventory.vms[spec.name])
         reported[spec.uuid] = ReportedVm(name, site_roles.reported(link, store_id, live), is_up)
+    own = {spec.uuid: spec for spec, link in linked_vms(inventory) if link.role in PASSIVE}
+    valid = {uuid: it.as_valid_for(own[uuid]) if uuid in own else it for uuid, it in progress.standbys.items()}
+    progress = replace(progress, standbys=valid)
     if starting:
         inventory = await vms.read_inventory(client)
         specs = [spec for spec, link in linked_vms(inventory) if link.resume and spec.uuid[:8] in starting]

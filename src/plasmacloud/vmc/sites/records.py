@@ -107,6 +107,18 @@ class StandbyProgress(msgspec.Struct, kw_only=True, omit_defaults=True):
     compared: dict[str, int] = {}  # by `SiteLink.comparison`: the bytes that differed
     problem: str = ""  # why no data arrives, or a promotion fails
     unfit: str = ""  # why the source's definition cannot be applied here
+    last_rollback: str | None = None  # the standby's own `VmSpec.last_rollback` when its disk was last asked
+
+    def describes(self, standby: VmSpec) -> bool:
+        """Return whether the standby's disk is still the one that was asked, and not a promoted, older replica."""
+        return self.last_rollback in (None, standby.last_rollback)
+
+    def as_valid_for(self, standby: VmSpec) -> "StandbyProgress":
+        """Return the progress without the claims that the promotion of an outdated replica has voided."""
+        if self.describes(standby):
+            return self
+        problem = "an outdated replica of the standby was promoted, so the age of its data is unknown"
+        return msgspec.structs.replace(self, data_ns=0, drained="", problem=problem)
 
 
 class ReportedVm(msgspec.Struct, frozen=True):

@@ -5,6 +5,7 @@ definition in the journal once more, so the VM starts with the settings that bel
 """
 
 import contextlib
+import hashlib
 import secrets
 import time
 from collections.abc import Callable, Mapping
@@ -31,11 +32,12 @@ from plasmacloud.vmc.model.lifecycle import has_powered_off
 from plasmacloud.vmc.model.network_names import network_of, stored
 from plasmacloud.vmc.model.records import COPIES, NO_IMAGE, OWNERS, SEEDS, VMS, Owner, VmSpec, Volume, encode_record
 from plasmacloud.vmc.model.site_roles import JOURNAL, NicNetworks, Role, SiteLink
+from plasmacloud.vmc.model.snapshots import rollback_number
 from plasmacloud.vmc.model.storage_records import ROOT, Copies
 from plasmacloud.vmc.model.store_identity import (
     read_store_id,
 )
-from plasmacloud.vmc.model.trash import TRASH
+from plasmacloud.vmc.model.trash import TRASH, undo_snapshot_name
 from plasmacloud.vmc.model.vm_definitions import VmDefinition
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.snapshots.copies import attached_to
@@ -167,14 +169,37 @@ async def create(client: Client, source: VmSpec, sizes: Mapping[str, int], setti
     return await vms.create(client, _with_volumes(spec, sizes, {}), exempt=True, site=link)
 
 
+def last_rollback_in(definition: bytes) -> str:
+    """Return the value that changes whenever a source goes back in time, at the latest together with its data."""
+    return msgspec.json.decode(definition, type=VmDefinition).spec.last_rollback
+
+
+async def note_rollback(client: Client, spec: VmSpec, committed: Contents, offered: Contents) -> VmSpec:
+    """Request a snapshot of the standby if its source has gone back in time since the last commit."""
+    assert spec.site is not None
+    if spec.site.saves_unsent or not committed.definition:
+        return spec
+    rollback = last_rollback_in(offered.definition)
+    if rollback in ("", last_rollback_in(committed.definition), spec.site.source_rollback):
+        return spec
+    return await set_link(client, spec, replace(spec.site, saves_unsent=True, source_rollback=rollback))
+
+
 async def save_unsent(client: Client, spec: VmSpec, committed: Contents, tls: TlsFiles | None) -> VmSpec:
-    """Take the snapshot that keeps a demoted VM's data, once its guest has ended. Raises `PlasmaError`."""
+    """Take the snapshot that keeps the data which the source lacks, once any guest has ended. Raises `PlasmaError`.
+
+    After a rollback that a user has requested, the snapshot expires like the one at the source.
+    """
     assert spec.site is not None
     if (owner := decode((await client.get(OWNERS + spec.name)).first, Owner)) is not None and owner.host:
         raise SiteError("the demoted VM is still stopping")
     if committed.sizes:
+        rollback = spec.site.source_rollback
+        unique = hashlib.sha256(f"{spec.site.term}/{committed.began_ns}".encode()).hexdigest()[:8]
+        name = undo_snapshot_name(unique) if rollback_number(rollback) else f"unsent-{unique}"
+        purpose = "the data before its source went back in time" if rollback else "the data before a demotion"
         try:
-            await ensure_snapshot(client, spec, f"unsent-{spec.site.term[:8]}", "the data before a demotion", tls)
+            await ensure_snapshot(client, spec, name, purpose, tls)
         except PlasmaError as error:
             remedy = f"to continue without, run `plasma site demote --discard {spec.name}`"
             raise SiteError(f"the standby's own data is not in a snapshot yet: {error}; {remedy}") from error

@@ -14,7 +14,7 @@ from plasmacloud.base.units import format_duration, format_size
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.lifecycle import has_powered_off
 from plasmacloud.vmc.model.records import POWER_CUT, VmSpec
-from plasmacloud.vmc.model.site_roles import ACTIVE, AWAITS_PEER, FORMER, SOURCES, Role, SiteLink, knows
+from plasmacloud.vmc.model.site_roles import ACTIVE, AWAITS_PEER, FORMER, PASSIVE, SOURCES, Role, SiteLink, knows
 from plasmacloud.vmc.service.machine_loss import join_names
 from plasmacloud.vmc.sites.advice import Advice, advise
 from plasmacloud.vmc.sites.records import (
@@ -126,6 +126,7 @@ def vm_status(inventory: Inventory, state: SiteState, spec: VmSpec, link: SiteLi
     other = theirs.link if theirs else None
     side, standby = (observed.peer.progress, other) if is_source else (observed.progress, link)
     progress = side.standbys.get(spec.uuid, StandbyProgress())
+    progress = progress.as_valid_for(spec) if link.role in PASSIVE else progress
     lag_s, is_unavailable = None, spec.uuid in side.unavailable
     is_usable = standby is not None and standby.role not in FORMER and knows(link, standby) and not is_unavailable
     if progress.data_ns and is_usable and standby is not None and progress.term == standby.term:
