@@ -292,6 +292,9 @@ def test_a_host_is_drained(cloud: BrowserCloud, page: Page) -> None:
     "path", ["/vms/web", "/vms/web/console", "/hosts/h1", "/account", *(each.path for each in SECTIONS)]
 )
 def test_every_page_is_accessible_and_fits_the_screen(cloud: BrowserCloud, web: str, page: Page, path: str) -> None:
+    # On a busy computer the guest is slow, and the causes would push the graphs down.
+    calm = {"says": "web has not waited.", "seconds": 30, "causes": [], "waits": []}
+    page.route(re.compile("/why-slow"), lambda route: route.fulfill(json=calm))
     page.goto(cloud.url + path)
     if path == "/vms/web/console":
         wait_for_shell(page)

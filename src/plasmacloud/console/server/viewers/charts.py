@@ -69,7 +69,7 @@ def wait_charts(points: Sequence[Point]) -> list[Chart]:
     lines.append(Line("own limits", [max(each, default=None) for each in limits]))
     latencies = [1000 * p.in_flight / p.requests if p.requests and p.in_flight is not None else None for p in points]
     return [
-        Chart(title="Waiting", unit="share", times=times, lines=lines, top=1.0),
+        Chart(title="Waiting", unit="share", times=times, lines=lines),
         Chart(title="Disk requests", unit="1/s", times=times, lines=[Line("finished", [p.requests for p in points])]),
         Chart(title="Disk latency", unit="ms", times=times, lines=[Line("mean", latencies)]),
     ]

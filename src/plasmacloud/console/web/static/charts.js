@@ -9,7 +9,7 @@ const number = new Intl.NumberFormat("en", { notation: "compact", maximumSignifi
 const FORMATS = { "cores": (value) => `${Number(value.toFixed(2))}`, "bytes": bytes, "bytes/s": (value) => `${bytes(value)}/s`,
   "share": (value) => `${Math.round(100 * value)}%`, "ms": (value) => `${number.format(Number(value.toPrecision(3)))} ms`, "1/s": (value) => `${number.format(Number(value.toPrecision(3)))}/s`, "": number.format };
 const exact = new Intl.NumberFormat("en", { maximumSignificantDigits: 15 }); // The axis rounds, but the legend does not.
-const LEAST_TOP = { "cores": 1, "bytes": 1024, "bytes/s": 1024, "ms": 1, "1/s": 10 };
+const LEAST_TOP = { "cores": 1, "bytes": 1024, "bytes/s": 1024, "share": 1, "ms": 1, "1/s": 10 };
 
 const colour = (name) => getComputedStyle(document.documentElement).getPropertyValue(name);
 const lineColour = (index) => `hsl(${(212 + 173 * (index % 2) + 47 * Math.floor(index / 2)) % 360} 62% ${DARK.matches ? 68 : 40}%)`;
