@@ -33,7 +33,7 @@ from tools.mutation.planting import Bug, plant
 
 BUGS = ROOT / "tests" / "mutation" / "planted.toml"
 _ENVIRONMENT = {"PYTHONHASHSEED": "0", "PLASMA_COMPILED": "0"}
-_HANG_S = 25.0
+_HANG_S = 150.0
 """A bug counts as found if it keeps a run busy for this much CPU time. Long runs need half of that."""
 _fork = ctypes.PyDLL(None).fork  # Python's hooks for a fork would change the schedule of the run.
 _waitpid = os.waitpid
