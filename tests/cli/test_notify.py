@@ -55,7 +55,7 @@ class _Request(BaseHTTPRequestHandler):
 
 
 class _MailRequest(socketserver.StreamRequestHandler):
-    """A minimal SMTP server that accepts one message."""
+    """A minimal SMTP server that accepts one message. Its error after that must not cause a second delivery."""
 
     def handle(self) -> None:
         self.wfile.write(b"220 here\r\n")
@@ -67,7 +67,7 @@ class _MailRequest(socketserver.StreamRequestHandler):
             if b"typo" in line:
                 self.wfile.write(b"550 no such user\r\n")
                 continue
-            self.wfile.write(b"221 bye\r\n" if line.upper().startswith(b"QUIT") else b"250 good\r\n")
+            self.wfile.write(b"421 shutting down\r\n" if line.upper().startswith(b"QUIT") else b"250 good\r\n")
 
 
 @pytest.fixture
@@ -91,9 +91,11 @@ def test_a_test_notification_reports_whether_it_was_delivered(plasma: Cli, hook:
         assert "Subject: PlasmaCloud: A test of plasma notify" in mail
         assert "To: ops@example.org" in mail
         assert re.search(r"^Message-ID:\s+<\w+@[^>]+>", mail, re.MULTILINE)
-        partly = plasma("notify", "--test", "--mail", "typo@example.org, ops@example.org", "--smtp", address)
+        partly = plasma("notify", "--test", "--mail", "typo@example.org; ops@example.org,", "--smtp", address)
         assert (partly.exit_code, partly.stdout) == (ExitCode.CONFIG, "mail to ops@example.org: delivered\n")
         assert "refused typo@example.org: 550 no such user" in partly.stderr
+        unreadable = plasma("notify", "--test", "--mail", "ops@example.org", "--mail", "<>", "--smtp", address)
+        assert "'<>' is not a mail address" in unreadable.stderr
         post.shutdown()
     refused = plasma("notify", "--test", "--mail", "ops@example.org", "--smtp", address)
     assert refused.exit_code == ExitCode.CONFIG

@@ -64,7 +64,6 @@ def notify(
     reach the store. Webhooks and the heartbeat use HTTPS_PROXY. Logs go to stderr.
     """
     from datetime import UTC, datetime
-    from email.utils import getaddresses
 
     from plasmacloud.base.address import parse_address
     from plasmacloud.base.logging import configure_logging
@@ -81,9 +80,7 @@ def notify(
     if recipients:
         login = (smtp_user, _current_password(smtp_password_file)) if smtp_user and smtp_password_file else None
         sender, server = mail_from or f"plasma@{machine}", parse_address(smtp, what="--smtp")
-        addresses = dict.fromkeys(address for _, address in getaddresses(recipients) if address)
-        if not addresses:
-            raise click.BadParameter("it is not a mail address", param_hint="--mail")
+        addresses = dict.fromkeys(address for text in recipients for address in _addresses(text))
         sinks += [Mail(to, sender, *server, security=smtp_security, login=login, ca=smtp_ca) for to in addresses]
     beat = None if heartbeat is None else parse_url(heartbeat, what="--heartbeat")
     if not sinks and beat is None:
@@ -111,6 +108,15 @@ def notify(
         return
     name = f"{machine}-{os.getpid()}"
     settings.run(lambda client: until_stopped("notices", run_notifier(client, settings.tls, sinks, name, beat)))
+
+
+def _addresses(text: str) -> list[str]:
+    from email.utils import getaddresses
+
+    addresses = [address for _, address in getaddresses([text.replace(";", ",").strip(" ,")])]
+    if not addresses or not all(addresses):
+        raise click.BadParameter(f"{text!r} is not a mail address", param_hint="--mail")
+    return addresses
 
 
 def _current_password(file: Path) -> str | Callable[[], str]:

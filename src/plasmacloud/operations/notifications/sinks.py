@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+import contextlib
 import hashlib
 import smtplib
 from collections.abc import Callable
@@ -98,7 +99,7 @@ class Mail:
         await asyncio.to_thread(self._deliver, message)
 
     def _deliver(self, message: EmailMessage) -> None:
-        with (
+        with contextlib.closing(
             smtplib.SMTP_SSL(self._host, self._port, timeout=SEND_S, context=self._tls)
             if self._security == "tls"
             else smtplib.SMTP(self._host, self._port, timeout=SEND_S)
@@ -112,6 +113,8 @@ class Mail:
                 refused = server.send_message(message)
             except smtplib.SMTPRecipientsRefused as error:
                 refused = error.recipients
+            with contextlib.suppress(OSError):  # An error now would repeat a mail that the server has accepted.
+                server.quit()
         for address, (code, reason) in refused.items():
             raise PlasmaError(f"the mail server has refused {address}: {code} {reason.decode(errors='replace')}")
 
