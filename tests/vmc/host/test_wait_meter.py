@@ -47,6 +47,11 @@ def test_the_most_delayed_thread_counts_without_the_time_at_its_own_limit() -> N
     assert waits_after(*(each._replace(throttled_s=None) for each in readings)).cpu == 6.0
 
 
+def test_vcpus_that_are_throttled_together_wait_only_once() -> None:
+    readings = Reading(0, dict.fromkeys(range(16), 0.0), 0.0), Reading(10, dict.fromkeys(range(16), 0.25), 4.0)
+    assert waits_after(*readings) == Waits(cpu=0.0, cpu_limit=0.25, memory=0.0)
+
+
 def test_only_a_drive_at_its_limit_waits_for_that_limit() -> None:
     idle = dict.fromkeys("ab", DriveCounters(0, 0, 0, 0, 0.0))
     busy = {"a": DriveCounters(0, 0, 1000, 0, 80.0), "b": DriveCounters(0, 0, 100, 5000, 2.0)}

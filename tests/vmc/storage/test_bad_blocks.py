@@ -54,6 +54,12 @@ def test_a_doubt_outlasts_copies_scrubs_and_a_second_crash_until_its_witness_ret
     assert (replicas.intact(), replicas.primary.damage.doubts) == ([True] * 3, {})
 
 
+def test_a_scrub_counts_as_load_on_the_drive_of_each_replica(replicas):
+    replicas.link(1)
+    replicas.scrub()
+    assert [volume.meter.scrub_bytes for volume in replicas.volumes] == [len(DATA), len(DATA), 0]
+
+
 def test_a_copy_of_a_disk_with_a_doubtful_block_is_logged(replicas):
     flip(replicas.paths[0], 0)
     crash(replicas, "1")

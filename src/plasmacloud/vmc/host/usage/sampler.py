@@ -106,8 +106,8 @@ class UsageSampler:
         drives, (cpu_s, resident) = reading.drives.values(), self._kernel.process(guest.pid)
         read, written = total((drive.read_bytes, drive.written_bytes) for drive in drives)
         received, sent = total(reading.nics)
-        limits = Limits.of(self._devices_of(guest))
-        if limits.cpus and (statistics := cpu_statistics(guest.pid)):
+        limits, meter = Limits.of(self._devices_of(guest)), self._meters[guest.pid]
+        if (limits.cpus or meter.has_had_cpu_limit) and (statistics := cpu_statistics(guest.pid)):
             reading = reading._replace(throttled_s=statistics.throttled_s)
         return Sample(
             now_s,
@@ -120,7 +120,7 @@ class UsageSampler:
             sent,
             sum(drive.transfers + drive.flushes for drive in drives) if drives else None,
             sum(drive.latency_s for drive in drives) if drives else None,
-            self._meters[guest.pid].add(reading, limits),
+            meter.add(reading, limits),
         )
 
     async def _disks(self, vm: str) -> dict[str, DriveCounters]:

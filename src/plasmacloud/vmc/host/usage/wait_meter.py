@@ -43,7 +43,7 @@ class Reading(NamedTuple):
     run_delays_s: Mapping[int, float] = {}
     """By thread: the time that it was runnable, but did not run. This includes ``throttled_s``."""
     throttled_s: float | None = None
-    """The time that its CPU limit has held it back, if it has one."""
+    """The time that a CPU limit has held it back, if it has had one. This is a sum over the host's CPUs."""
     drives: Mapping[str, DriveCounters] = {}
     major_faults: int = 0
     is_swapped: bool | None = None
@@ -60,6 +60,10 @@ class WaitMeter:
     def __init__(self) -> None:
         self._last: Reading | None = None
         self._totals = dict.fromkeys(Waits.__struct_fields__, 0.0)
+
+    @property
+    def has_had_cpu_limit(self) -> bool:
+        return self._last is not None and self._last.throttled_s is not None
 
     def add(self, new: Reading, limits: Limits) -> Waits:
         """Return the totals after this reading. A wait that it does not show is None."""
@@ -79,7 +83,7 @@ def _cpu(old: Reading, new: Reading) -> dict[str, float]:
     delay_s = max(delay_s - old.run_delays_s.get(thread, delay_s) for thread, delay_s in new.run_delays_s.items())
     throttled_s = 0.0
     if new.throttled_s is not None:  # In the interval in which the limit began, it is the likely cause.
-        throttled_s = min(delay_s, new.throttled_s) if old.throttled_s is None else new.throttled_s - old.throttled_s
+        throttled_s = min(delay_s, new.throttled_s - (old.throttled_s or 0.0))
     return {"cpu": delay_s - throttled_s, "cpu_limit": throttled_s}
 
 

@@ -186,6 +186,7 @@ def inspect(volume: Volume, chunks: range) -> Inspection:
     if volume.provenance:  # This comparison then verifies the checksums too.
         volume.convert_region(chunks.start // REGION_CHUNKS)
     for offset, length in runs(volume.data_chunks(chunks), volume.size_bytes):
+        volume.meter.scrub_bytes += length
         try:
             run = volume.call(read_uncached, file.fileno(), offset, length)
         except OSError:

@@ -45,7 +45,6 @@ async def scrub_volume(disk: Disk, subject: ScrubSubject, region: int) -> AsyncG
     if volume.checksums.uncertain and not (disk.may_settle and len(links) == len(group.links(volume))):
         raise OSError("its replicas have not been compared since a crash")
     async for progress in follow_walk(subject, walk_volume(group, volume, links, region), volume.damage, region):
-        volume.meter.scrub_bytes += progress.read_bytes
         yield progress._replace(secondaries=len(links))
     await close_if_unused(disk)
 
