@@ -1,10 +1,12 @@
 """CPU and network limits: the settings, and what the kernel, the switch and OVN are told."""
 
+import asyncio
 import json
 import os
 import signal
 import subprocess
 import sys
+import time
 
 import pytest
 from host_rig import World
@@ -14,12 +16,15 @@ from virtual_cloud import VirtualCloud
 from plasmacloud.base import control_groups
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.release_levels import LEVEL, PREVIOUS_LEVEL, LevelError, encode_registration
+from plasmacloud.base.tasks import in_background
 from plasmacloud.client import KeyValue
 from plasmacloud.common.network_model.nics import burst_bytes
 from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.common.network_model.topology import Network, Topology
 from plasmacloud.control.cluster_level import LEVEL_KEY
 from plasmacloud.prismnet.northbound import desired_rows
+from plasmacloud.vmc.host import guest_groups
+from plasmacloud.vmc.host.protocol import GuestState, GuestView
 from plasmacloud.vmc.model.configuration import configure
 from plasmacloud.vmc.model.devices import Devices
 from plasmacloud.vmc.model.records import (
@@ -128,6 +133,41 @@ def test_the_limit_of_a_tap_is_changed_lifted_and_removed_with_it(tmp_path):
     argv = ["unshare", "--map-root-user", "--net", sys.executable, "-c", LIMIT_A_TAP, tmp_path]
     one, two, none = [[1_000_000] * 2, 1], [[2_000_000] * 2, 1], [[], 0]
     assert json.loads(subprocess.check_output(argv, timeout=DEADLINE_S)) == [[one, two, none, none, one], False]
+
+
+def test_guests_that_start_together_all_get_their_weights_although_systemd_fails_once(tmp_path, monkeypatch):
+    requests, creating, written = [], [], {}
+
+    def create_parent():
+        creating.append(None)
+        time.sleep(0.01)
+        requests.append(len(creating))
+        creating.pop()
+        if len(requests) == 1:
+            raise ConfigError("systemd has not created the scope")
+        return tmp_path
+
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setattr(control_groups, "MOUNT", tmp_path / "missing")
+    monkeypatch.setattr(guest_groups, "_RETRY_S", 0.05)
+    monkeypatch.setattr(guest_groups, "_create_parent", create_parent)
+    monkeypatch.setattr(guest_groups, "_write", lambda *_: None)
+    monkeypatch.setattr(guest_groups, "_limit", lambda *_: None)
+    monkeypatch.setattr(guest_groups, "_set_weight", lambda group, weight: written.update({group.name[0]: weight}))
+    running = {"uuid": SPEC.uuid, "generation": 1, "state": GuestState.RUNNING, "pid": os.getpid(), "started_ns": 0}
+    guests = [GuestView(vm=name, **running) for name in "abc"]
+
+    async def start_together():
+        groups = guest_groups.GuestGroups("kvm")
+        async with asyncio.timeout(DEADLINE_S), in_background(groups.run()):
+            groups.follow(guests, {"a": 1, "b": 2, "c": 8})
+            while len(written) < len(guests):
+                await asyncio.sleep(0.01)
+            assert written == {"a": 10, "b": 20, "c": 80}
+            await asyncio.gather(*(groups.limit(guest, [1], 0.5) for guest in guests))
+
+    asyncio.run(start_together())
+    assert set(requests) == {1}, "systemd refuses a second request for the same scope"
 
 
 def limited_threads(pid: int) -> tuple[set[int], float]:

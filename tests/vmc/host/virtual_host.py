@@ -133,6 +133,7 @@ class VirtualHost(contextlib.AsyncExitStack):
         patch.setattr(keeper, "rank_as_guest", lambda *_: None)
         patch.setattr(keeper, "_TICK_S", 0.0)
         patch.setattr(guest_loop, "GuestSandbox", lambda *_: SimpleNamespace(own_users=False, guest=lambda *_: ()))
+        patch.setattr(guest_loop.GuestGroups, "run", mock.AsyncMock())  # It uses threads.
         self.callback(self.qemu.close)
         store = SimpleNamespace(connect=lambda: contextlib.nullcontext(self.client))
         self.lease = LeaseHolder("h1", "current", "previous", store, TTL_S)

@@ -8,16 +8,21 @@ Under systemd, the groups are in a transient scope that is delegated to this hos
 not restart a crashed supervisor while guests run. ``DelegateSubgroup=`` would avoid that, but Debian 12 lacks it.
 """
 
+import asyncio
+import contextlib
+import functools
+import math
 import os
 import subprocess
 import time
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from plasmacloud.base import control_groups
 from plasmacloud.base.control_groups import PARENT, SLICE, VCPUS, guest_group, is_unified, own_groups
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.logging import get_logger
 from plasmacloud.base.process import launch
 from plasmacloud.vmc.host.data_dir import run_stem
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
@@ -30,6 +35,7 @@ _PERIOD_US: Final = 100_000
 _HOLDER: Final = "holder"
 _SCOPE_WITHIN_S: Final = 5.0
 _POLL_S: Final = 0.02
+_RETRY_S: Final = 30.0
 _SCOPE_PROPERTIES: Final = (
     "Delegate=cpu",  # It also keeps systemd from stopping the scope when one guest is killed for lack of memory.
     f"CPUWeight={_ALL_GUESTS_WEIGHT}",
@@ -37,52 +43,112 @@ _SCOPE_PROPERTIES: Final = (
     "DefaultDependencies=no",  # Otherwise a shutdown would kill the guests while the host is still draining.
 )
 
+log = get_logger("agent")
+
+
+class _Member(NamedTuple):
+    pid: int
+    vcpus: int
+
 
 class GuestGroups:
-    """The control groups of one host's guests. Create it in the agent, whose parent is the keeper."""
+    """The control groups of one host's guests. Create it in the agent, whose parent is the keeper.
+
+    Guests get their weights in `run`, so that no start, migration or failover waits for systemd or the kernel. Changes
+    take turns, because systemd refuses to create the scope twice.
+    """
 
     def __init__(self, accelerator: str) -> None:
         # Emulated guests usually share a workstation with other work, and keep the ranks of `keeper.priority`.
         self._weighs_all = accelerator == "kvm" and os.geteuid() == 0
-        self._swept_for: set[str] | None = None
+        self._guests: dict[str, _Member | None] = {}  # by group: None unless the guest runs
+        self._changed = asyncio.Event()
+        self._turn = asyncio.Lock()
+        self._parent_problem, self._ask_again_s = "", -math.inf
 
-    def covers(self, guest: GuestView, cpu_limit: float) -> bool:
-        """Return whether `apply` has anything to do for a guest with this limit."""
-        return self._weighs_all or bool(cpu_limit) or guest_group(guest.pid) is not None
+    def follow(self, guests: Iterable[GuestView], vcpus: Mapping[str, int]) -> None:
+        """Tell `run` which guests exist. ``vcpus`` is by VM."""
+        now = {
+            _name(it): _Member(it.pid, vcpus[it.vm]) if it.state is GuestState.RUNNING and it.vm in vcpus else None
+            for it in guests
+            if it.state is not GuestState.ENDED
+        }
+        if now != self._guests:
+            self._guests = now
+            self._changed.set()
 
-    def apply(self, guest: GuestView, vcpu_threads: Collection[int], cpu_limit: float) -> None:
-        """Give a guest its group, weight and limit in cores. This blocks, and can be repeated. Raises `ConfigError`."""
+    async def run(self) -> None:
+        """Give each running guest its weight, and remove the groups of guests that have exited, until cancelled."""
+        weighed: dict[str, _Member] = {}
+        problem = ""
+        while True:
+            self._changed.clear()
+            guests, reported, problem = self._guests, problem, ""
+            weighed = {name: it for name, it in weighed.items() if name in guests}
+            for name, member in guests.items() if self._weighs_all else ():
+                if member is not None and member != weighed.get(name):
+                    try:
+                        await self._change(functools.partial(self._weigh, name, member))
+                        weighed[name] = member
+                    except ConfigError as error:
+                        problem = str(error)
+            if problem and not reported:
+                log.warning("a guest has no CPU weight, only its niceness; retrying", problem=problem)
+            await self._change(lambda: control_groups.remove_unused_groups(self._guests))
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_RETRY_S if problem else None):
+                    await self._changed.wait()
+
+    def may_be_limited(self, guest: GuestView) -> bool:
+        """Return whether a guest has ever had a CPU limit on this host."""
+        return control_groups.cpu_statistics(guest.pid) is not None
+
+    async def limit(self, guest: GuestView, vcpu_threads: Collection[int], cores: float) -> None:
+        """Set a guest's CPU limit, or lift it with 0. This can be repeated. Raises `ConfigError`."""
+
+        def work() -> None:
+            group = self._weigh(_name(guest), _Member(guest.pid, len(vcpu_threads)))
+            # QEMU is not trusted to name only its own threads.
+            _limit(group, {*vcpu_threads} & {*map(int, os.listdir(f"/proc/{guest.pid}/task"))}, cores)
+
+        await self._change(work)
+
+    async def _change(self, work: Callable[[], object]) -> None:
         try:
-            try:
-                _configure(guest, vcpu_threads, cpu_limit)
-            except FileNotFoundError:  # Another host on this machine has removed a group that was still empty.
-                _configure(guest, vcpu_threads, cpu_limit)
+            async with self._turn:
+                try:
+                    await asyncio.to_thread(work)
+                except FileNotFoundError:  # Another host on this machine has removed a group that was still empty.
+                    await asyncio.to_thread(work)
         except OSError as error:
             reason = f"{error.filename}: {error.strerror}" if os.geteuid() == 0 else "it does not run as root"
             raise ConfigError(f"the host cannot use control groups ({reason})") from error
 
-    def keep_only(self, guests: Iterable[GuestView]) -> None:
-        """Remove the groups of guests that have exited."""
-        names = {_name(guest) for guest in guests if guest.state is not GuestState.ENDED}
-        if names != self._swept_for:
-            control_groups.remove_unused_groups(names)
-            self._swept_for = names
+    def _weigh(self, name: str, member: _Member) -> Path:
+        group = guest_group(member.pid)
+        if group is None:
+            group = self._parent() / name
+            group.mkdir(exist_ok=True)
+            _write(group / "cgroup.procs", member.pid)
+        _set_weight(group, min(_MAX_WEIGHT, _VCPU_WEIGHT * member.vcpus))
+        return group
+
+    def _parent(self) -> Path:
+        """Return `_create_parent`. A failure is remembered, or each guest in turn would wait for a hung systemd."""
+        if time.monotonic() >= self._ask_again_s:
+            try:
+                return _create_parent()
+            except ConfigError as error:
+                self._parent_problem, self._ask_again_s = str(error), time.monotonic() + _RETRY_S
+        raise ConfigError(self._parent_problem)
 
 
 def _name(guest: GuestView) -> str:
     return f"{run_stem(guest.vm, guest.uuid, guest.generation)}.{guest.pid}"
 
 
-def _configure(guest: GuestView, vcpu_threads: Collection[int], cpu_limit: float) -> None:
-    group = guest_group(guest.pid)
-    if group is None:
-        group = _create_parent() / _name(guest)
-        group.mkdir(exist_ok=True)
-        _write(group / "cgroup.procs", guest.pid)
-    _set_weight(group, min(_MAX_WEIGHT, _VCPU_WEIGHT * len(vcpu_threads)))
-    vcpus, quota_us = group / VCPUS, round(cpu_limit * _PERIOD_US)
-    if not quota_us and not vcpus.exists():
-        return
+def _limit(group: Path, vcpu_threads: Collection[int], cores: float) -> None:
+    vcpus, quota_us = group / VCPUS, round(cores * _PERIOD_US)
     vcpus.mkdir(exist_ok=True)
     if is_unified(group):
         _write(vcpus / "cgroup.type", "threaded")

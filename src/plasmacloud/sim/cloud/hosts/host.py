@@ -161,7 +161,7 @@ def install(kernel: Kernel, hosts: Sequence[Host]) -> None:
         },
         guest_loop: {
             "GuestSandbox": _returning(SimpleNamespace(own_users=False, guest=lambda _, argv, *__: argv)),
-            "GuestGroups": _returning(SimpleNamespace(covers=_nothing, keep_only=_nothing)),
+            "GuestGroups": _returning(SimpleNamespace(may_be_limited=_nothing, follow=_nothing, run=_idle)),
         },
         migration_source: {"shut_down_sockets": lambda *arguments: here().shut_down_sockets(*arguments)},
         host_checks: {"QemuCheck": _returning(list), "UplinkCheck": _returning(list), "check_kvm": list},

@@ -261,16 +261,14 @@ class _Pass:
         await self._record(**limits)
 
     async def _cpu_limit(self, cores: float) -> None:
-        if self._groups.covers(self._guest, cores):
+        if cores or self._groups.may_be_limited(self._guest):
             threads = [cpu["thread-id"] for cpu in await self._monitor.execute("query-cpus-fast")]
             try:
-                await asyncio.to_thread(self._groups.apply, self._guest, threads, cores)
-            except ConfigError as error:
+                await self._groups.limit(self._guest, threads, cores)
+            except ConfigError:
                 if cores:
                     await self._record(cpu_limit=0.0)
-                if cores or self._devices.cpu_limit:
-                    raise
-                log.warning("the guest has no CPU weight, only its niceness", vm=self._guest.vm, problem=str(error))
+                raise
         await self._record(cpu_limit=cores)
 
     async def _net_limit(self, limit_mbit: int) -> None:
