@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import time
+from unittest import mock
 
 import pytest
 from host_rig import World
@@ -17,6 +18,7 @@ from plasmacloud.base import control_groups
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.release_levels import LEVEL, PREVIOUS_LEVEL, LevelError, encode_registration
 from plasmacloud.base.tasks import in_background
+from plasmacloud.cli.vm import update
 from plasmacloud.client import KeyValue
 from plasmacloud.common.network_model.nics import burst_bytes
 from plasmacloud.common.network_model.state import NetworkState
@@ -42,6 +44,7 @@ from plasmacloud.vmc.model.settings import SETTINGS, Configuration, WantedNic
 from plasmacloud.vmc.network.token_bucket import TokenBucket
 from plasmacloud.vmc.service.spec_file import read_setting
 from plasmacloud.vmc.service.vms.changes import change
+from support.cli import Cli
 from support.cloud import require_namespaces
 from support.virtual_time import in_virtual_time
 from support.wait import DEADLINE_S, wait_until
@@ -84,6 +87,15 @@ async def test_a_limit_is_refused_while_a_host_of_the_previous_release_would_ign
     cloud.write(HOSTS + "h1", encode_registration(host))
     await cloud.put(LEVEL_KEY, str(LEVEL))
     assert (await change(cloud, "web", **limit)).devices == Devices(**limit)
+
+
+@pytest.mark.parametrize("flag", ["--cpu-limit", "--net-limit"])
+def test_the_command_waits_until_the_host_has_applied_a_limit(flag, monkeypatch):
+    monkeypatch.setattr(update, "_warn_of_renamed_disks", mock.Mock())
+    monkeypatch.setattr(update, "change_devices", change_devices := mock.Mock(return_value=(SPEC, [])))
+    monkeypatch.setattr(update.CloudSettings, "run", lambda _, work: work(None))
+    Cli("--endpoints", "127.0.0.1:1").ok("vm", "set", "web", flag, "0", "--within", "7s")
+    assert change_devices.call_args.args[-1] == 7
 
 
 def test_the_switch_admits_one_burst_and_then_the_rate():

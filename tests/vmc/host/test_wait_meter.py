@@ -52,6 +52,12 @@ def test_vcpus_that_are_throttled_together_wait_only_once() -> None:
     assert waits_after(*readings) == Waits(cpu=0.0, cpu_limit=0.25, memory=0.0)
 
 
+@pytest.mark.parametrize(("cpu_s", "waits"), [(1.0, (0.0, 9.0)), (0.5, (6.0, 3.0))])
+def test_a_busy_host_is_not_blamed_while_the_guest_gets_its_whole_limit(cpu_s: float, waits: object) -> None:
+    measured = waits_after(Reading(0, {1: 0.0}, 0.0), Reading(10, {1: 9.0}, 3.0, cpu_s=cpu_s), limits=Limits(cpus=0.1))
+    assert (measured.cpu, measured.cpu_limit) == waits
+
+
 def test_only_a_drive_at_its_limit_waits_for_that_limit() -> None:
     idle = dict.fromkeys("ab", DriveCounters(0, 0, 0, 0, 0.0))
     busy = {"a": DriveCounters(0, 0, 1000, 0, 80.0), "b": DriveCounters(0, 0, 100, 5000, 2.0)}

@@ -1,6 +1,6 @@
 """`plasma vm set`: change the configuration of a VM."""
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 import msgspec
@@ -25,6 +25,9 @@ if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud
     from plasmacloud.vmc.model.records import VmSpec
     from plasmacloud.vmc.service.vms.changes import VmPatch
+
+_AWAITED: Final = {"disk_bytes", "cdrom", "driver_cdrom", "disconnected_nics", "cpu_limit", "net_limit_mbit"}
+"""The settings that a running guest's host may fail to apply."""
 
 
 class _SetCommand(SettingsCommand, RepeatedCommand):
@@ -70,8 +73,8 @@ def set_vm(
 ) -> None:
     """Change a VM's configuration. Omitted options are unchanged.
 
-    A running VM gets a larger disk, a CD, replicas and a health check at once, and also more vCPUs and memory
-    if it was started with --max-cpus and --max-memory. Other hardware takes effect at the next
+    A running VM gets a larger disk, a CD, limits, replicas and a health check at once, and also more vCPUs and
+    memory if it was started with --max-cpus and --max-memory. Other hardware takes effect at the next
     start, for example after `plasma vm restart`. New user data runs only with --repeat-first-boot, which a new guest
     user needs too; by default that renews the SSH host keys.
     """
@@ -96,7 +99,7 @@ def set_vm(
             await warn_of_risk(cloud)
         return changed
 
-    waits = wait and given.keys() & {"disk_bytes", "cdrom", "driver_cdrom", "disconnected_nics"}
+    waits = wait and given.keys() & _AWAITED
     spec, later = settings.run(lambda cloud: change_devices(cloud, name, change, within if waits else None))
     growth = ""
     if spec.running and spec.login and wait and given.keys() & {"ssh_keys", "guest_password"}:

@@ -108,7 +108,7 @@ class UsageSampler:
         received, sent = total(reading.nics)
         limits, meter = Limits.of(self._devices_of(guest)), self._meters[guest.pid]
         if (limits.cpus or meter.has_had_cpu_limit) and (statistics := cpu_statistics(guest.pid)):
-            reading = reading._replace(throttled_s=statistics.throttled_s)
+            reading = reading._replace(throttled_s=statistics.throttled_s, cpu_s=cpu_s)
         return Sample(
             now_s,
             guest.generation,

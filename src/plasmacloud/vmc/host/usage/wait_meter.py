@@ -8,6 +8,8 @@ from plasmacloud.vmc.model.devices import Devices
 
 _SATURATED: Final = 0.8
 """A limit or a link that is used to this share holds traffic back, because traffic comes in bursts."""
+_EXHAUSTED: Final = 0.9
+"""A guest that uses this share of its CPU limit would get no more CPU time on an idle host."""
 _BUSY_NIC: Final = 125_000
 """A guest with fewer bytes per second than this does not depend on a saturated link."""
 _LONGEST_FAULT_S: Final = 0.02
@@ -52,6 +54,7 @@ class Reading(NamedTuple):
     nics: tuple[tuple[int, int], ...] = ()
     link_load: float = 0.0
     """The use of the host's busiest link since the previous reading, as a share of its speed."""
+    cpu_s: float = 0.0
 
 
 class WaitMeter:
@@ -70,13 +73,13 @@ class WaitMeter:
         old, self._last = self._last or new, new
         if not new.drives:  # QEMU was silent. The next answer covers the time since its last one.
             self._last = new._replace(drives=old.drives)
-        parts = _cpu(old, new) | _disk(old, new, limits) | _memory(old, new) | _network(old, new, limits)
+        parts = _cpu(old, new, limits) | _disk(old, new, limits) | _memory(old, new) | _network(old, new, limits)
         for name, waited_s in parts.items():
             self._totals[name] += max(0.0, min(waited_s, new.at_s - old.at_s))
         return Waits(**{name: self._totals[name] for name in parts})
 
 
-def _cpu(old: Reading, new: Reading) -> dict[str, float]:
+def _cpu(old: Reading, new: Reading, limits: Limits) -> dict[str, float]:
     """Take the most delayed thread. An average would hide the one busy vCPU of a large guest."""
     if not new.run_delays_s:
         return {}
@@ -84,6 +87,8 @@ def _cpu(old: Reading, new: Reading) -> dict[str, float]:
     throttled_s = 0.0
     if new.throttled_s is not None:  # In the interval in which the limit began, it is the likely cause.
         throttled_s = min(delay_s, new.throttled_s - (old.throttled_s or 0.0))
+    if throttled_s and limits.cpus and new.cpu_s - old.cpu_s >= _EXHAUSTED * limits.cpus * (new.at_s - old.at_s):
+        throttled_s = delay_s
     return {"cpu": delay_s - throttled_s, "cpu_limit": throttled_s}
 
 
