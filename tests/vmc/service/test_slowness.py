@@ -118,6 +118,26 @@ def test_a_drive_is_blamed_if_its_peer_is_faster_with_the_same_writes_but_not_as
     assert (cause.kind, cause.command) == (kind, command)
 
 
+@pytest.mark.parametrize(
+    ("limits", "kind"),
+    [
+        (Limits(disk_iops=50), "disk-limit"),
+        (Limits(disk_bytes_per_s=50 * MIB), "disk-limit"),
+        (Limits(disk_iops=5000), "storage-path"),
+    ],
+)
+def test_bursts_wait_for_a_limit_that_the_average_does_not_reach(limits: Limits, kind: str) -> None:
+    bursts = msgspec.structs.replace(usage(0.017, disk=0.39), disk_requests_per_s=22, disk_bytes_per_s=22 * MIB)
+    evidence = dataclasses.replace(CALM, usage=bursts, limits=limits, drives=drives(DriveUse(0.1)))
+    assert [it.kind for it in diagnose(evidence, UNRESTRICTED).causes] == [kind]
+
+
+def test_a_small_neighbour_is_not_blamed_for_a_host_that_the_vm_fills_itself() -> None:
+    large, small = msgspec.structs.replace(usage(cpu=0.3), cpu_cores=7.4), {SECRET: VmUsage(cpu_cores=0.4)}
+    evidence = dataclasses.replace(CALM, usage=large, neighbours=small, host_usage=VmUsage(cpu_cores=8))
+    assert [(it.kind, it.command) for it in diagnose(evidence, UNRESTRICTED).causes] == [("own-load", "")]
+
+
 def test_a_vm_that_cannot_move_is_not_told_to_migrate() -> None:
     (cause,) = diagnose(dataclasses.replace(CALM, usage=usage(cpu=0.5), may_move=False), UNRESTRICTED).causes
     assert (cause.kind, cause.command) == ("busy-host", "")

@@ -73,6 +73,9 @@ def _cpu_cause(evidence: Evidence, share: float, actor: Actor, move: Remedy) -> 
     cores, name = max(((cores, name) for name, cores in uses.items()), default=(0.0, ""))
     programs = (evidence.host_usage.cpu_cores or 0.0) - (evidence.usage.cpu_cores or 0.0) - sum(uses.values())
     says = f"It waited for a CPU of {host}"
+    if (own := evidence.usage.cpu_cores or 0.0) >= 1 and 0 <= sum(uses.values()) + programs < DOMINANT * own:
+        remedy = Remedy("Only a host with more CPUs helps.")
+        return cause(CauseKind.OWN_LOAD, share, f"{says}, which its own {own:.1f} cores fill.", evidence.vm, remedy)
     if cores <= _LEAST_CORES or cores < DOMINANT * (sum(uses.values()) + programs):
         users = "programs other than VMs" if programs > sum(uses.values()) else "many VMs"
         return cause(CauseKind.BUSY_HOST, share, f"{says}, which is busy with {users}.", host, move)

@@ -4,7 +4,13 @@ from collections.abc import Iterator
 
 from plasmacloud.identity.actor import Actor
 from plasmacloud.vmc.service.slowness.causes import NOTICEABLE, host_causes, limit_causes
-from plasmacloud.vmc.service.slowness.disk_causes import busy_share, describe_drive, disk_cause, milliseconds
+from plasmacloud.vmc.service.slowness.disk_causes import (
+    busy_share,
+    describe_drive,
+    disk_cause,
+    milliseconds,
+    with_throttled_bursts,
+)
 from plasmacloud.vmc.service.slowness.evidence import Diagnosis, Evidence, Outcome, WaitLine
 
 
@@ -14,6 +20,7 @@ def diagnose(evidence: Evidence, actor: Actor) -> Diagnosis:
     if evidence.state not in ("running", "migrating"):
         says = f"{vm} is not running: its state is {evidence.state}. See `plasma vm show {vm}`."
         return Diagnosis(vm=vm, outcome=Outcome.NOT_RUNNING, says=says)
+    evidence = with_throttled_bursts(evidence)
     found = (*limit_causes(evidence, actor), *host_causes(evidence, actor), disk_cause(evidence, actor))
     causes = sorted((it for it in found if it and it.share >= NOTICEABLE), key=lambda it: -it.share)
     if causes:

@@ -5,8 +5,11 @@ the usual one counts as lost. A write needs every replica, so the busiest drive 
 spent in the network and in the storage servers.
 """
 
+import dataclasses
 from collections.abc import Iterator
 from typing import Final, NamedTuple
+
+from msgspec.structs import replace
 
 from plasmacloud.base.units import format_size
 from plasmacloud.identity.actor import Actor
@@ -52,13 +55,34 @@ def busy_share(drive: Drive, evidence: Evidence) -> float | None:
     return min(evidence.usage.waits.disk, drive.users[evidence.vm].busy_s / drive.seconds)
 
 
+def with_throttled_bursts(evidence: Evidence) -> Evidence:
+    """Move the disk wait that the drives do not explain to the limit, if the limit can account for it.
+
+    The host sees only averages, and a guest that works in bursts waits for its limit while its average is far below it.
+    """
+    usage, limits, waits = evidence.usage, evidence.limits, evidence.usage.waits
+    pairs = (usage.disk_requests_per_s, limits.disk_iops), (usage.disk_bytes_per_s, limits.disk_bytes_per_s)
+    at_limit = max(((use or 0.0) / limit for use, limit in pairs if limit), default=0.0)
+    in_drives = max((busy_share(drive, evidence) or 0.0 for drive in evidence.drives), default=0.0)
+    rest = (waits.disk or 0.0) - in_drives
+    is_unusual = (usage.disk_latency_s or 0.0) >= _UNUSUAL_FACTOR * _usual_s(evidence)
+    if not (is_unusual and in_drives < rest <= 2 * at_limit):
+        return evidence
+    waits = replace(waits, disk=in_drives, disk_limit=min(1.0, (waits.disk_limit or 0.0) + rest))
+    return dataclasses.replace(evidence, usage=replace(usage, waits=waits))
+
+
+def _usual_s(evidence: Evidence) -> float:
+    return min(max(evidence.usual_latency_s or _USUAL_S[1], _USUAL_S[0]), _USUAL_S[1])
+
+
 def disk_cause(evidence: Evidence, actor: Actor) -> Cause | None:
     """Return the cause of an unusual wait for the disk, if there is one."""
     usage, drives = evidence.usage, evidence.drives
     for drive in (each for each in drives if each.stalled_s >= _STALLED_S):  # QEMU counts only finished requests.
         says = f"It waits for {describe_drive(drive)}, which has not answered for {drive.stalled_s:.0f} s."
         return cause(CauseKind.SLOW_DRIVE, 1.0, says, drive.server, _replacement(drive, actor))
-    usual_s = min(max(evidence.usual_latency_s or _USUAL_S[1], _USUAL_S[0]), _USUAL_S[1])
+    usual_s = _usual_s(evidence)
     if not usage.waits.disk or (usage.disk_latency_s or 0.0) < _UNUSUAL_FACTOR * usual_s:
         return None
     assert usage.disk_latency_s is not None

@@ -23,6 +23,7 @@ class VmUsage(msgspec.Struct, frozen=True, kw_only=True):
     seconds: float = 0.0
     cpu_cores: float | None = None
     disk_requests_per_s: float | None = None
+    disk_bytes_per_s: float | None = None
     disk_latency_s: float | None = None
     network_bytes_per_s: float | None = None
     waits: Waits = Waits()
@@ -49,10 +50,12 @@ def usage_in(samples: Sequence[Sample], period_s: float) -> VmUsage:
         return VmUsage()
     traffic = rate(old.received_bytes, new.received_bytes, took_s), rate(old.sent_bytes, new.sent_bytes, took_s)
     requests = rate(old.disk_requests, new.disk_requests, took_s)
+    data = rate(old.read_bytes, new.read_bytes, took_s), rate(old.written_bytes, new.written_bytes, took_s)
     return VmUsage(
         seconds=took_s,
         cpu_cores=rate(old.cpu_s, new.cpu_s, took_s),
         disk_requests_per_s=requests,
+        disk_bytes_per_s=None if data[0] is None or data[1] is None else data[0] + data[1],
         disk_latency_s=rate(old.disk_latency_s, new.disk_latency_s, requests * took_s) if requests else None,
         network_bytes_per_s=None if traffic[0] is None or traffic[1] is None else traffic[0] + traffic[1],
         waits=wait_shares(old, new),
