@@ -65,11 +65,11 @@ CASES = {
     "swap": ({"usage": usage(memory=0.3)}, f"vm migrate {DB}"),
     "disk-neighbour": (
         {"usage": usage(0.02), "drives": drives(BUSY, DriveUse(guest_bytes=2000 * MIB))},
-        f"vm set {SECRET} --disk-mibps 20",
+        f"vm set {SECRET} --disk-mibps 12",
     ),
     "resync": (
         {"usage": usage(0.02), "drives": drives(BUSY, DriveUse(resync_bytes=1000 * MIB))},
-        "pool resync-rate 10MiB",
+        "pool resync-rate 6MiB",
     ),
     "backup": ({"usage": usage(0.02), "drives": drives(BUSY, DriveUse(backup_bytes=900 * MIB))}, "task list"),
     "scrub": (
@@ -106,7 +106,7 @@ def test_each_cause_is_named_with_its_command_and_a_tenant_learns_no_neighbour(k
     ("neighbour", "kind", "command"),
     [
         (DriveUse(guest_bytes=200 * MIB), "slow-drive", "plasma host drain n2"),
-        (DriveUse(resync_bytes=200 * MIB), "resync", "plasma pool resync-rate 2MiB"),
+        (DriveUse(resync_bytes=200 * MIB), "resync", "plasma pool resync-rate 1MiB"),
     ],
 )
 def test_a_drive_is_blamed_if_its_peer_is_faster_with_the_same_writes_but_not_as_the_source_of_a_resync(
@@ -136,6 +136,15 @@ def test_a_small_neighbour_is_not_blamed_for_a_host_that_the_vm_fills_itself() -
     large, small = msgspec.structs.replace(usage(cpu=0.3), cpu_cores=7.4), {SECRET: VmUsage(cpu_cores=0.4)}
     evidence = dataclasses.replace(CALM, usage=large, neighbours=small, host_usage=VmUsage(cpu_cores=8))
     assert [(it.kind, it.command) for it in diagnose(evidence, UNRESTRICTED).causes] == [("own-load", "")]
+
+
+@pytest.mark.parametrize(("written_bytes", "kinds"), [(240 * MIB, ["disk-neighbour"]), (0, [])])
+def test_a_neighbour_that_slows_one_replica_is_named_although_the_latency_has_become_usual(
+    written_bytes: int, kinds: list[str]
+) -> None:
+    shared = drives(DriveUse(3.2, 400, 1.1, 4 * MIB), DriveUse(guest_bytes=written_bytes))
+    evidence = dataclasses.replace(CALM, usage=usage(0.0025), usual_latency_s=0.002, drives=shared)
+    assert [each.kind for each in diagnose(evidence, UNRESTRICTED).causes] == kinds
 
 
 def test_a_vm_that_cannot_move_is_not_told_to_migrate() -> None:

@@ -32,7 +32,7 @@ def cause(kind: CauseKind, share: float, says: str, culprit: str, *remedies: Rem
 
 def reduced(use: float, share: float) -> float:
     """Return the part of a culprit's use at which a wait of this share should become tolerable."""
-    return use * min(0.5, max(0.1, _TOLERABLE / max(share, _TOLERABLE)))
+    return use * min(0.5, _TOLERABLE / max(share, _TOLERABLE))
 
 
 def setting(actor: Actor, advice: str, vm: str, flags: str) -> Remedy:

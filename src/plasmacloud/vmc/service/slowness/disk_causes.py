@@ -1,8 +1,8 @@
 """Finds out why a guest's disk is slower than usual. Pure.
 
 A guest that commits in a loop waits for its disk nearly all the time, even on the best drive. So only the latency above
-the usual one counts as lost. A write needs every replica, so the busiest drive explains the wait, and the rest was
-spent in the network and in the storage servers.
+the usual one, or above that of another replica's drive, counts as lost. A write needs every replica, so the busiest
+drive explains the wait, and the rest was spent in the network and in the storage servers.
 """
 
 import dataclasses
@@ -84,7 +84,7 @@ def disk_cause(evidence: Evidence, actor: Actor) -> Cause | None:
         return cause(CauseKind.SLOW_DRIVE, 1.0, says, drive.server, _replacement(drive, actor))
     usual_s = _usual_s(evidence)
     if not usage.waits.disk or (usage.disk_latency_s or 0.0) < _UNUSUAL_FACTOR * usual_s:
-        return None
+        return _shared_drive_cause(evidence, actor)
     assert usage.disk_latency_s is not None
     lost = usage.waits.disk * (1 - usual_s / usage.disk_latency_s)
     shares = [(busy_share(drive, evidence) or 0.0, drive) for drive in drives if drive.seconds]
@@ -104,6 +104,21 @@ def disk_cause(evidence: Evidence, actor: Actor) -> Cause | None:
     remedy = Remedy("Check the links and the load of its storage servers.", "plasma doctor", _is_operator(actor))
     says += ". The drives were fast, so the time went into the network or the storage servers."
     return cause(CauseKind.STORAGE_PATH, lost, says, "", remedy)
+
+
+def _shared_drive_cause(evidence: Evidence, actor: Actor) -> Cause | None:
+    """Return the user that makes one replica's drive much slower than another's, however usual that has become."""
+    drives = [each for each in evidence.drives if _sync_s(each, evidence.vm)]
+    if not drives:
+        return None
+    fastest, slowest = (choose(drives, key=lambda each: _sync_s(each, evidence.vm)) for choose in (min, max))
+    if _sync_s(slowest, evidence.vm) < _OUTLIER_FACTOR * _sync_s(fastest, evidence.vm):
+        return None
+    user = _heavy_user(slowest, evidence.vm)
+    if user is None or user.kind is CauseKind.OWN_LOAD or _is_outlier(slowest, evidence):
+        return None
+    lost = (busy_share(slowest, evidence) or 0.0) - (busy_share(fastest, evidence) or 0.0)
+    return _user_cause(evidence, user, lost, f"It waited for {describe_drive(slowest)}", actor)
 
 
 def _drive_cause(evidence: Evidence, suspects: list[Drive], lost: float, actor: Actor) -> Cause:
@@ -176,6 +191,12 @@ def _users(drive: Drive, own: str = "") -> Iterator[_User]:
             yield _User(load / drive.seconds, size_bytes / drive.seconds, kind, vm)
 
 
+def _sync_s(drive: Drive, vm: str) -> float:
+    """Return the average time of a VM's syncs on a drive, or 0 if none was measured."""
+    use = drive.users.get(vm, DriveUse())
+    return use.sync_s / use.syncs if use.syncs and drive.seconds else 0.0
+
+
 def _load(drive: Drive) -> float:
     return sum(user.load for user in _users(drive))
 
@@ -193,12 +214,9 @@ def _is_outlier(drive: Drive, evidence: Evidence) -> bool:
     Background work does not count there: the source of a resync only reads, while its target writes.
     """
 
-    def sync_s(of: Drive) -> float:
-        use = of.users.get(evidence.vm, DriveUse())
-        return use.sync_s / use.syncs if use.syncs else 0.0
-
     def guest_load(of: Drive) -> float:
         return sum(user.load for user in _users(of) if user.kind not in _WORK)
 
-    faster = (it for it in evidence.drives if it.seconds and 0 < _OUTLIER_FACTOR * sync_s(it) < sync_s(drive))
+    own_s = _sync_s(drive, evidence.vm)
+    faster = (it for it in evidence.drives if 0 < _OUTLIER_FACTOR * _sync_s(it, evidence.vm) < own_s)
     return any(guest_load(it) >= 0.8 * _load(drive) for it in faster)
