@@ -197,7 +197,7 @@ def test_no_combination_of_verdicts_loses_a_write():
     assert steps >= {verdict.value for verdict in Verdict}
 
 
-@pytest.mark.parametrize(("bug", "first_seed"), list(zip(NETWORK_MUTANTS, (885, 39, 6, 7, 7), strict=True)))
+@pytest.mark.parametrize(("bug", "first_seed"), list(zip(NETWORK_MUTANTS, (1904, 598, 42, 38, 87), strict=True)))
 def test_each_rule_for_verdicts_and_tasks_is_needed(bug, first_seed):
     mutant, problem = bug
     seed = next(seed for seed in range(first_seed, 20_000) if problem in walk_with_verdicts(seed, mutant).problem)
