@@ -10,7 +10,6 @@ from msgspec.structs import replace
 from replica_rig import BLOCK, DATA, OPEN, checksum, flip, write
 
 from plasmacloud.backup.services import differences
-from plasmacloud.base.errors import StorageError
 from plasmacloud.cli.storage.bad_blocks import check_exported
 from plasmacloud.vmc.model.bad_blocks import UNVERIFIED, Resolution
 from plasmacloud.vmc.model.snapshots import snapshot_image
@@ -205,7 +204,7 @@ async def test_a_snapshot_passes_the_mark_on_to_clones_copies_and_rolled_back_re
 
 
 @asynchronous
-async def test_a_linked_snapshot_keeps_the_mark_and_copies_with_new_checksums_are_refused(tmp_path):
+async def test_a_linked_snapshot_keeps_the_mark_and_copies_with_new_checksums_are_refused(tmp_path, capsys):
     async with after_the_loss(tmp_path, IN_SYNC) as (primary, _):
         (snapshot := save_snapshot(primary)).with_name("disk").write_text("\n")
         catalog = Mock(directory=primary.pool.files.images, verifier=primary.pool.stored)
@@ -221,8 +220,8 @@ async def test_a_linked_snapshot_keeps_the_mark_and_copies_with_new_checksums_ar
     with pytest.raises(ImageRefused, match="the disk root is unverified"):
         async with content_of_disk(disk, {"data": ""}, "move", "", Mock()):
             pass
-    with pytest.raises(StorageError, match="may contain damage"):
-        check_exported(tmp_path / "export", [], is_unverified=True)
+    check_exported(tmp_path / "export", [], is_unverified=True)
+    assert "may contain damage" in capsys.readouterr().err
 
 
 @asynchronous

@@ -66,15 +66,15 @@ def bad_blocks(
 
 
 def check_exported(file: Path, bad: Sequence[tuple[int, int]], *, is_unverified: bool) -> None:
-    """List the ranges that an exported disk lacks. Raise `StorageError` if there are any, or if it is unverified."""
+    """Say whether an exported disk is unverified. List the ranges that it lacks, and raise `StorageError` if any."""
     from plasmacloud.vmc.model.bad_blocks import UNVERIFIED_ADVICE, UNVERIFIED_EXPORT
 
+    if is_unverified:
+        say(f"{file}: {UNVERIFIED_EXPORT}: {UNVERIFIED_ADVICE}", color="yellow")
     for offset, length in bad:
         say(f"NOT exported: {length} bytes at offset {offset}")
     if bad:
         raise StorageError(f"{file} was written with zeros in place of bad blocks", hint="see `plasma pool bad-blocks`")
-    if is_unverified:
-        raise StorageError(f"{file}: {UNVERIFIED_EXPORT}", hint=UNVERIFIED_ADVICE)
 
 
 def incomplete_copy(copy: str, vm: str) -> StorageError:

@@ -85,7 +85,7 @@ def export_disk(
     """Write a disk of a VM to FILE on this machine, as of one moment. The VM may keep running.
 
     Formats other than raw need qemu-img, and space for a temporary raw copy beside FILE. Ctrl-C leaves no file.
-    Bad blocks are written as zeros and listed, and the exit code is then 7, as it is for an unverified disk.
+    Bad blocks are written as zeros and listed, and the exit code is then 7.
     """
     from plasmacloud.vmc.service.snapshots.copies import export_volume
 
@@ -107,5 +107,6 @@ def export_disk(
     size_bytes, bad, is_unverified = settings.run(work)
     text = f"{file}: {kind}, a disk of {format_size(size_bytes)}, after {format_duration(time.monotonic() - began_s)}"
     result = {"vm": vm, "disk": disk, "file": str(file), "format": kind, "size_bytes": size_bytes}
+    result["unverified"] = is_unverified
     print_result({**result, "bad_ranges": bad} if bad else result, settings.output, text)
     check_exported(file, bad, is_unverified=is_unverified)

@@ -186,7 +186,7 @@ async def open_volume(
         for each in volumes.bad_ranges.items():
             task.fail(f"the export is incomplete: {describe_bad_ranges(*each)}")
         if volume in volumes.unverified:
-            task.fail(UNVERIFIED_EXPORT)
+            task.warn(UNVERIFIED_EXPORT)
 
 
 async def export_volume(volumes: VolumeSource, volume: str, target: Path, kind: str, progress: Progress) -> None:
