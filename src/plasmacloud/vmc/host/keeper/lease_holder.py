@@ -50,6 +50,7 @@ class LeaseHolder:
         self._renewed_s = 0.0  # when the lease that was lost last had been renewed
         self._inherited = inherited
         self._follows = self._claim_revision = 0
+        self._claim_term = Term()
         self._host = host
         self._ours = (incarnation, before)
         self._store = store
@@ -165,15 +166,23 @@ class LeaseHolder:
                 await asyncio.sleep(_AGAIN_AFTER_S)
 
     async def _record_terms(self, client: Client) -> None:
-        """Record the first renewal of each lease under each leader of the store."""
+        """Record the first renewal of each lease under each leader of the store, if that leader has the host's key."""
         recorded = None
         while True:
             await asyncio.sleep(until_tick_s(_LOOK_EVERY_S))
-            if (lease := self._lease) is not None and lease.raft_term:
-                renewal = lease.id, Term(lease.store_id, lease.raft_term)
-                with contextlib.suppress(ClientError):
-                    if renewal != recorded and await record_term(client, self._host, *renewal):
-                        recorded = renewal
+            lease = self._lease
+            if lease is None or not any(term := Term(lease.store_id, lease.raft_term)) or recorded == (lease.id, term):
+                continue
+            with contextlib.suppress(ClientError):
+                if term != self._claim_term and not await self._has_key(client, lease):
+                    lease.give_up("the store has the lease, but not the host's key")
+                elif not term.number or await record_term(client, self._host, lease.id, term):
+                    recorded = lease.id, term
+
+    async def _has_key(self, client: Client, lease: Lease) -> bool:
+        """Return whether the host's key is still attached. A restored store can date from just before the claim."""
+        found = (await client.get(ALIVE + self._host)).first
+        return found is not None and found.lease in {it.id for it in (lease, self._lease, self._successor) if it}
 
     def _gap(self) -> LeaseGap | None:
         """Return the gap that a new lease ends now. Only a gap that spans a restart needs the wall clock."""
@@ -243,6 +252,7 @@ class LeaseHolder:
                 claim = Txn().when(mod_revision(key) == seen).then(*ours)
                 if (result := await client.txn(claim)).succeeded:
                     self.name_taken, self._claim_revision = False, result.header.revision
+                    self._claim_term = Term(result.header.cluster_id, result.header.raft_term)
                     before = self._inherited.id if self._inherited is not None else 0
                     self._follows = before if found and found[0].lease == before else 0
                     return True
