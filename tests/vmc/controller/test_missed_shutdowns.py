@@ -95,3 +95,12 @@ def test_a_drain_does_not_wait_for_a_stop_that_has_failed(cluster):
     cluster.drain("h1")
     so_far = progress(InventoryReader().read(cluster.store.view), "h1", ["db"])
     assert (so_far.leaving, so_far.staying) == ((), {"db": NOT_SHUT_DOWN})
+
+
+def test_a_stop_ends_a_guest_that_its_pool_has_fenced(cluster):
+    cluster.order("db", running=False)
+    miss_shutdown(cluster)
+    cluster.put(records.EXPORTS + "db", replace(cluster.vm("db").export, generation=2, name="", writes_lost=True))
+    cluster.decide()
+    assert (cluster.owner("db").phase, cluster.owner("db").generation) == (records.Phase.STOPPED, 3)
+    assert "could not shut down" in cluster.owner("db").reason
