@@ -67,7 +67,7 @@ class BucketSource:
                 for key, versions in listing.items():
                     await copy.save_key(S3Path(self._name, key), versions)
             master_keys = copy.master_keys - {""}
-            if "" in copy.master_keys:  # Release 0.3.0 recorded no ID, so any of the keys may be needed.
+            if "" in copy.master_keys:  # An object whose key ID was not recorded may need any of the keys.
                 master_keys.update(*(each.key_ids for each in (await read_layout(metadata)).servers.values()))
         head = Manifest(
             source=self.below,
