@@ -13,6 +13,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from simulated_disk import KEY, Disk
 
+from plasmacloud.backup.chunks import loans
+from plasmacloud.backup.chunks.blobs import FolderBlobs
+from plasmacloud.backup.chunks.chunk_set import ChunkSet, pack_list
 from plasmacloud.backup.destinations import FolderDestination
 from plasmacloud.backup.management import origin
 from plasmacloud.backup.management.copy_retention import CopyRetention, find_expired_copies
@@ -253,3 +256,35 @@ def test_what_arrives_during_an_attack_expires_nothing_within_the_period(days, f
 def test_daily_arrivals_are_thinned_to_the_first_of_each_period():
     kept = set(range(151)) - {int(name) for name in _expired(_backups("", [(day, day) for day in range(151)]), 150)}
     assert kept == {31, 59, 90, 109, 116, *range(119, 151)}
+
+
+@pytest.fixture
+def synced(monkeypatch):
+    """Record the inode numbers that are passed to ``fsync``."""
+    inodes, fsync = set(), os.fsync
+    monkeypatch.setattr(os, "fsync", lambda file: inodes.add(os.fstat(file).st_ino) or fsync(file))
+    return inodes
+
+
+def test_the_chunks_and_folders_that_a_killed_copy_has_left_are_synced_before_the_commit(sites, synced, monkeypatch):
+    async def check_and_finish(*arguments):
+        assert [each for each in left if each.stat().st_ino not in synced] == []
+        await finish(*arguments)
+
+    shutil.copytree(sites.folder / "chunks", sites.vault / "vms/a/chunks")
+    (sites.vault / "copy.json").write_text("{}")
+    left = [sites.vault.parent, sites.vault, *(each for each in sites.vault.rglob("*") if each.is_dir())]
+    finish = FolderDestination.finish
+    monkeypatch.setattr(FolderDestination, "finish", check_and_finish)
+    synced.clear()
+    assert sites.copy().read_bytes < 1 << 20
+    assert sites.intact() == [sites.first.name]
+
+
+@pytest.mark.parametrize("rely_on_loan", [loans.borrow, loans.settle])
+def test_the_loan_that_a_killed_run_has_left_is_synced_before_it_is_relied_on(tmp_path, synced, rely_on_loan):
+    (folder := tmp_path / "a/loans").mkdir(parents=True)
+    (folder / f"b.{0:016}").write_bytes(pack_list([f"{FORGED}/0"]))
+    (folder / f"b.{1:016}").write_bytes(pack_list([f"{FORGED}/1"]))
+    asyncio.run(rely_on_loan(FolderBlobs(tmp_path / "b"), ChunkSet([f"{FORGED}_a/1"])))
+    assert {folder.stat().st_ino, folder.parent.stat().st_ino} <= synced

@@ -22,7 +22,7 @@ import msgspec
 
 from plasmacloud.backup.records import FORMAT, NAME, Backup, name_at
 from plasmacloud.base.errors import ConfigError, StorageError, reported_as
-from plasmacloud.base.files.durable_file import create_directory_durably, sync_directory
+from plasmacloud.base.files.durable_file import sync_directory
 from plasmacloud.base.files.identity import MARKER
 from plasmacloud.base.logging import get_logger
 from plasmacloud.control.record_rewrite import rewrite
@@ -103,12 +103,22 @@ class Folder:
         Many shares keep locks local to each machine, so the lock alone does not exclude other machines.
         """
         with reported_as(ConfigError, f"cannot use the folder {self.path}"):
-            create_directory_durably(self.path, mode=0o700)
+            if not (self.path / "lock").exists():
+                self._create()
             lock = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             yield self._lock(lock)
         finally:
             os.close(lock)
+
+    def _create(self) -> None:
+        """Create the folder durably. A killed process may have created any part of its path without syncing it."""
+        self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        path = Path(os.path.realpath(self.path))
+        for parent in path.parents:
+            if parent.stat().st_dev == path.stat().st_dev:
+                with contextlib.suppress(PermissionError):  # A backup creates no directory that it cannot read.
+                    sync_directory(parent)
 
     def _lock(self, file: int) -> bool:
         with reported_as(ConfigError, f"cannot lock the folder {self.path}"):

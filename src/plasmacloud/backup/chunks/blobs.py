@@ -58,6 +58,12 @@ class Blobs(Protocol):
     async def create(self, name: str, data: bytes) -> None:
         """Write a file unless it exists. Of concurrent callers, the first one wins if the storage can tell."""
 
+    async def sync(self, folder: str) -> None:
+        """Make an existing folder and its files durable. Call this before relying on files that were only listed.
+
+        A killed `write` may leave a complete file, or a folder, that a power cut would still remove.
+        """
+
     async def free_bytes(self) -> int | None:
         """Return the free space, or None if it is unknown."""
 
@@ -115,6 +121,13 @@ class FolderBlobs:
 
         await self.write(draft := f"{name}.{secrets.token_hex(4)}", data)
         await self._in_thread("write", name, publish)
+
+    async def sync(self, folder: str) -> None:
+        def sync(path: Path) -> None:
+            for each in (path, *path.parents[: len(Path(self._locate(folder)[1]).parts)]):
+                sync_directory(each)
+
+        await self._in_thread("sync", folder, sync)
 
     async def free_bytes(self) -> int | None:
         space = await self._in_thread("measure", "", measure)
@@ -192,6 +205,9 @@ class BucketBlobs:
         except S3Failed:  # The object exists, or this S3 has no conditional writes.
             if await self.read(name) is None:
                 await self.write(name, data)
+
+    async def sync(self, folder: str) -> None:
+        """Do nothing: an object is durable once it is listed."""
 
     async def free_bytes(self) -> int | None:
         return None

@@ -45,10 +45,11 @@ async def borrowers(blobs: Blobs, lender: str) -> list[str]:
 
 
 async def borrow(blobs: Blobs, chunks: ChunkSet) -> None:
-    """Make sure that loans cover the borrowed ones among these chunks, until the next `settle`."""
+    """Make sure that durable loans cover the borrowed ones among these chunks, until the next `settle`."""
     for lender, wanted in by_lender(chunks).items():
         if wanted - _union((await _own_loans(blobs, lender)).values()):
             await _write_loan(blobs, lender, wanted)
+        await blobs.sync(folder_of(lender) + _LOANS)
 
 
 async def settle(blobs: Blobs, used: ChunkSet) -> list[str]:
@@ -62,6 +63,8 @@ async def settle(blobs: Blobs, used: ChunkSet) -> list[str]:
                 del ended[exact[0]]
             elif lender in wanted:
                 await _write_loan(blobs, lender, wanted[lender])
+            if exact and ended:
+                await blobs.sync(folder + _LOANS)
             for name, chunks in ended.items():
                 await blobs.write(f"{folder}{RETURNED}/{name}", pack_list((chunks or ChunkSet()).encode()))
                 await blobs.delete(f"{folder}{_LOANS}/{name}")

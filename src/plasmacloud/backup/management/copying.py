@@ -147,7 +147,7 @@ class _SourceCopy:
         self._origin, self._source, self._place = origin, source, top.below(source)
         self._result, self._progress = result, progress
         self._present = ChunkSet()
-        """The chunks that are known to be in the copy."""
+        """The chunks that are known to be durable in the copy."""
 
     async def run(self, rules: CopyRetention, draft: Path, *, repair: bool) -> None:
         offered, arrivals = await self._origin.backup_names(self._source), await read_arrivals(self._place)
@@ -215,7 +215,7 @@ class _SourceCopy:
         is_plain_list = backup.layout in (LAYOUT, VERSIONS_LAYOUT) and len(needed) < 1 << 22  # as `references.record`
         await references.write_list(blobs, backup.name, list(needed) if is_plain_list else needed.encode())
         missing = needed - self._present
-        for folder in sorted(missing.backups):
+        for folder in (folders := sorted(missing.backups)):
             files = await blobs.names(f"chunks/{folder}")
             missing = missing - (f"{folder}/{number}" for number in files)
             for draft in (each for each in files if each.endswith(".tmp")):  # A killed run has left it.
@@ -223,6 +223,8 @@ class _SourceCopy:
         if damaged := [each for each in await self._origin.damaged(self._source) if each in missing]:
             raise StorageError(f"the chunk {min(damaged)!a} is damaged at the origin")
         await self._fetch(blobs, missing, sealed=backup.sealed)
+        for folder in folders:
+            await blobs.sync(f"chunks/{folder}")
         self._present = self._present | needed
 
     async def _fetch(self, blobs: Blobs, chunks: Iterable[str], *, sealed: bool) -> None:
