@@ -5,7 +5,6 @@ A bare number is refused.
 """
 
 import re
-from fractions import Fraction
 
 from plasmacloud.base.errors import ConfigError
 
@@ -96,10 +95,12 @@ def parse_bit_rate(text: str) -> int:
         return 0
     if (match := _BIT_RATE.fullmatch(text.strip())) is None:
         raise ConfigError(f"{text!r} is not a rate in bits per second", hint="write it like 100Mbit or 2.5Gbit")
-    rate_mbit = Fraction(match[1]) * (1000 if match[2] in "Gg" else 1)
-    if rate_mbit.denominator != 1:
+    whole, _, decimals = match[1].partition(".")
+    scale: int = 10 ** len(decimals)
+    rate_mbit, rest = divmod(int(whole + decimals) * (1000 if match[2] in "Gg" else 1), scale)
+    if rest:
         raise ConfigError(f"{text!r} is not a whole number of Mbit/s")
-    return int(rate_mbit)
+    return rate_mbit
 
 
 def format_size(size_bytes: int) -> str:
