@@ -47,7 +47,7 @@ def drives(own: DriveUse, other: DriveUse | None = None, **more: object) -> tupl
 CALM = Evidence(vm=DB, host="n1", pool="default", usage=usage(), usual_latency_s=0.001, drives=drives(FAST))
 HOG = {SECRET: VmUsage(seconds=10, cpu_cores=8, network_bytes_per_s=100e6)}
 CASES = {
-    "cpu-neighbour": ({"usage": usage(cpu=0.5), "neighbours": HOG}, f"vm set {SECRET} --cpu-limit 0.8"),
+    "cpu-neighbour": ({"usage": usage(cpu=0.5), "neighbours": HOG}, f"vm set {SECRET} --cpu-limit 0.4"),
     "busy-host": (
         {"usage": usage(cpu=0.5), "neighbours": HOG, "host_usage": VmUsage(cpu_cores=60)},
         f"vm migrate {DB}",
@@ -65,11 +65,11 @@ CASES = {
     "swap": ({"usage": usage(memory=0.3)}, f"vm migrate {DB}"),
     "disk-neighbour": (
         {"usage": usage(0.02), "drives": drives(BUSY, DriveUse(guest_bytes=2000 * MIB))},
-        f"vm set {SECRET} --disk-mibps 12",
+        f"vm set {SECRET} --disk-mibps 6",
     ),
     "resync": (
         {"usage": usage(0.02), "drives": drives(BUSY, DriveUse(resync_bytes=1000 * MIB))},
-        "pool resync-rate 6MiB",
+        "pool resync-rate 3MiB",
     ),
     "backup": ({"usage": usage(0.02), "drives": drives(BUSY, DriveUse(backup_bytes=900 * MIB))}, "task list"),
     "scrub": (
@@ -145,6 +145,10 @@ def test_a_neighbour_that_slows_one_replica_is_named_although_the_latency_has_be
     shared = drives(DriveUse(3.2, 400, 1.1, 4 * MIB), DriveUse(guest_bytes=written_bytes))
     evidence = dataclasses.replace(CALM, usage=usage(0.0025), usual_latency_s=0.002, drives=shared)
     assert [each.kind for each in diagnose(evidence, UNRESTRICTED).causes] == kinds
+
+
+def test_the_delay_of_ordinary_wake_ups_is_not_blamed_on_the_host() -> None:
+    assert diagnose(dataclasses.replace(CALM, usage=usage(cpu=0.15)), UNRESTRICTED).outcome is Outcome.NOT_SLOW
 
 
 def test_a_vm_that_cannot_move_is_not_told_to_migrate() -> None:

@@ -28,6 +28,7 @@ _HOST: Final = "h1"
 _DRIVE_BYTES_PER_S: Final = 24 << 20
 _SLOW_WRITES_PER_S: Final = 20
 _RATE_S: Final = 8.0
+_RECOVERY_PERIODS: Final = 3
 _PERIOD_S: Final = 15
 _SETTLE_S: Final = 5.0
 
@@ -200,6 +201,8 @@ async def _trial(scene: _Scene, name: str, fault: _Fault) -> None:
     if cause["command"]:
         await scene.plasma(cause["command"].removeprefix("plasma "))
     await asyncio.sleep(_SETTLE_S)
-    rate = await scene.commit_rate()
+    for _ in range(_RECOVERY_PERIODS):  # The drive must first write what the culprit has left in the page cache.
+        if (rate := await scene.commit_rate()) >= RECOVERED * usual:
+            break
     text = f"{name}: {rate:.0f} of {usual:.0f} commits/s after `{cause['command']}`"
     rig.observe("recovered", text, ok=bool(cause["command"]) and rate >= RECOVERED * usual > 0)

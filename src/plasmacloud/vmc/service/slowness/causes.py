@@ -12,7 +12,9 @@ NOTICEABLE: Final = 0.1
 """A cause is named if it costs this share of the time."""
 DOMINANT: Final = 0.25
 """A user of a resource is blamed only if it has this share of what all the others use."""
-_TOLERABLE: Final = 0.05
+_TOLERABLE: Final = 0.025
+_WAKE_UPS: Final = 0.2
+"""A guest that wakes up for each disk request waits up to this share for a CPU even on a host with idle ones."""
 _LEAST_CORES: Final = 0.1
 
 
@@ -61,7 +63,9 @@ def host_causes(evidence: Evidence, actor: Actor) -> Iterator[Cause]:
     if not evidence.may_move:
         move = Remedy(f"It cannot move to another host, so only less load on {host} helps.")
     if waits.cpu:
-        yield _cpu_cause(evidence, waits.cpu, actor, move)
+        found = _cpu_cause(evidence, waits.cpu, actor, move)
+        if found.kind is not CauseKind.BUSY_HOST or found.share >= _WAKE_UPS:
+            yield found
     if waits.memory:
         yield cause(CauseKind.SWAP, waits.memory, f"It waited for memory that {host} has swapped out.", host, move)
     if waits.network:
