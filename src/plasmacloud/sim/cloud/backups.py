@@ -44,6 +44,7 @@ from plasmacloud.sim.cloud.scripted_vm import ScriptedVm
 from plasmacloud.sim.cloud.storage_steps import duration_s, hang_in_sync
 from plasmacloud.sim.cloud.store_client import RequestDelay
 from plasmacloud.sim.kernel import current_process
+from plasmacloud.sim.runtime.disk import SECTOR_BYTES
 from plasmacloud.sim.violation import Violation
 from plasmacloud.vmc.model.records import VMS
 
@@ -176,6 +177,7 @@ class BackupCloud(DiskCloud):
     async def _read(self, place: BackupDestination, source: _TimedSource, backup: Backup) -> Restorable | None:
         areas: dict[int, bytes] = {}
         async with open_chunks(place, backup, self._key, source.below) as reader:
+            lacking = _sectors(reader.accept_bad_ranges()) if backup.partial else set()
             try:
                 for volume in reader.manifest.files:
                     areas |= await _gather(volume, reader.read_allocated(volume))
@@ -184,7 +186,7 @@ class BackupCloud(DiskCloud):
                     raise
                 return None
         try:
-            self.oracles[_VM].check_copy(backup.name, areas, *source.periods[backup.name])
+            self.oracles[_VM].check_copy(backup.name, areas, *source.periods[backup.name], lacking)
         except Violation as violation:
             raise Violation("backup-restores", str(violation)) from None
         self.note("verified-backup-read")
@@ -484,6 +486,17 @@ class BackupCloud(DiskCloud):
         "damage-chunk": (1, _damage_chunk),
         "hide-metadata": (2, _hide_metadata),
         "fill-destination": (1, _fill_destination),
+    }
+
+
+def _sectors(ranges: Mapping[str, Sequence[tuple[int, int]]]) -> set[int]:
+    """Return the sectors of the `AREAS` that lie in the given ranges of each volume."""
+    return {
+        address // SECTOR_BYTES
+        for volume, spans in ranges.items()
+        for first, size in AREAS[volume]
+        for address in range(first, first + size, SECTOR_BYTES)
+        if any(offset <= locate(address)[1] < offset + length for offset, length in spans)
     }
 
 

@@ -8,7 +8,7 @@ All volumes of a disk share one range of *addresses*, so that a copy must show o
 
 import math
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
 from plasmacloud.sim.kernel import current_process
@@ -195,10 +195,16 @@ class DiskOracle:
                 if part != self._history[sector][-1][1] and not self._is_damaged(sector):
                     self._origin(what, sector, part, None, (now_s, now_s))
 
-    def check_copy(self, what: str, areas: Mapping[int, bytes], from_s: float, until_s: float) -> None:
-        """Check that a copy of the `AREAS`, by address, shows the disk at one moment between these times."""
+    def check_copy(
+        self, what: str, areas: Mapping[int, bytes], from_s: float, until_s: float, lacking: Container[int] = ()
+    ) -> None:
+        """Check that a copy of the `AREAS`, by address, shows the disk at one moment between these times.
+
+        ``lacking`` holds the sectors that the copy declares as missing.
+        """
         survivor = self.latest.guest if self.latest and self.latest.began_s > until_s else None
         parts = [each for offset, data in {**_ZEROS, **areas}.items() for each in _split(offset, data)]
+        parts = [(sector, data) for sector, data in parts if sector not in lacking]
         origins = [self._origin(what, *each, survivor, (from_s, until_s)) for each in parts]
         # A guest's read shows data that was there before, so only a write tells the moment of the copy.
         newest_s = max(it.began_s for it in origins if it.guest is None or it.extent[1])
