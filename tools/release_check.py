@@ -1,10 +1,10 @@
-"""Run the checks that decide a release and are too long for CI. Allow 150 minutes on two idle cores.
+"""Run the checks that decide a release and are too long for CI. Allow four hours on two idle cores.
 
 Steps whose times are published run alone. The others share the machine, so their scenarios judge safety and recovery
 but not speed, unless you pass --alone. Name parts (lab) or single steps (lab/vm-power-cut) to run only those, including
-the benchmarks and the steps that are otherwise left to ./dev soak.
+the benchmarks and the scenarios that another check covers.
 A failed step does not stop the others, and a step that cannot run on this machine fails. With --resume, steps that
-have passed on the same sources are left out.
+have passed on the same sources of the product are left out, so a fix in a test or in the manual repeats nothing else.
 
 Exit status: 0 if all chosen steps have passed, 1 if one failed, 130 after Ctrl-C.
 """
@@ -22,7 +22,6 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from tools.long_command import ROOT, interrupt_on_signals, run, started
-from tools.manual import figures
 from tools.other_load import VERDICT_ONLY, others_cpu_s, why_verdict_only
 from tools.release_steps import (
     OUT,
@@ -40,15 +39,19 @@ from tools.release_steps import (
 _STEP_S = 3 * 3600.0
 _LANES = ("19100-25899", "25900-32699")
 """The ports for the tests of each of the steps that run at the same time. A third cluster would overload two cores."""
+_PRODUCT = (
+    *("src", "pyproject.toml", "requirements.lock", "tools/compile_modules.py"),
+    *("tools/package", ":!tools/package/acceptance"),
+)
 
 
 def sources_digest(root: Path = ROOT) -> str:
-    """Return a hash of all files that git does not ignore, including uncommitted changes, except the figures."""
-    command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
+    """Return a hash of the files from which the product is built, including uncommitted changes."""
+    command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", "--", *_PRODUCT]
     listing = subprocess.run(command, cwd=root, stdout=subprocess.PIPE, text=True, check=True, timeout=60).stdout
     digest = hashlib.sha256()
     for name in sorted(listing.split("\0")):
-        if (root / name).is_file() and root / name not in figures.OUTPUTS:
+        if (root / name).is_file():
             digest.update(name.encode() + hashlib.sha256((root / name).read_bytes()).digest())
     return digest.hexdigest()
 

@@ -1,5 +1,6 @@
 """The steps of `./dev release-check`: their commands, which of them decide a release, and which need the machine."""
 
+import itertools
 import sys
 from collections.abc import Mapping, Sequence
 
@@ -23,53 +24,46 @@ PARTS = {
     "lab": "every scenario of the lab (needs an idle machine)",
     "figures": "rewrite the manual's results from the lab part, and measure its benchmarks again",
 }
-_SIMULATED = (
-    *("vm-host-cut-off", "vm-storage-cut-off", "vm-storage-lost", "vm-three-machines", "vm-power-cut-all"),
-    *("vm-agent-kill", "vm-keeper-kill", "vm-neighbour-death", "vm-migration-faults", "cluster-ups"),
-    *("vm-disk-error", "vm-disk-hang", "vm-disk-full", "vm-two-disks-fail", "vm-resync-interrupted", "vm-disk-storm"),
-    *("flapping", "delay", "loss", "wan"),
-)
-"""Scenarios whose faults a simulator injects under the same code. The storms and the year add real processes."""
-_TESTED = (
-    *("vm-host-death", "vm-host-freeze", "vm-host-isolated", "vm-keeper-freeze", "vm-qemu-kill", "vm-drain"),
-    *("vm-control-plane-restart", "vm-second-copy", "vm-replica-failover", "vm-store-lost"),
-    *("vm-storageless-migration", "service-restart", "cluster-shutdown", "disaster-recovery", "prismnet-ovn-leader"),
-    *("quorum-loss", "rolling-restart", "cluster-join", "watch-recovery", "lease-expiry"),
-    *("s3-sigv4", "iam-asking-service", "kubernetes", "vm-undo"),
-)
-"""Scenarios that CI or the step ``scenarios/tests`` runs with fewer trials, and thus fewer variants of the fault."""
-_REPEATED = (
-    *("soak", "node-kill", "cluster-upgrade-previous", "cluster-acceptance"),
-    *("vm-live-migration", "vm-migration-under-load", "vm-lifecycle", "vm-disk-trim", "vm-disk-placement"),
-    *("cluster-scale", "cluster-year-witness", "vm-witness-lost"),
-    *("cluster-storm-rbd", "vm-rbd-power-cut", "vm-rbd-host-freeze", "vm-rbd-migration", "vm-rbd-unfenced"),
-    *("rolling-restart-on-lightningstor", "rolling-restart-on-flaredb", "kubernetes-etcd", "patroni-etcd"),
-)
-"""Scenarios that repeat what another step does: for longer, in another layout, on Ceph or on etcd."""
+RUN_BY_TESTS = {
+    "tests/lab/engine/test_lab_runs.py": (
+        *("quorum-loss", "rolling-restart", "cluster-join", "watch-recovery", "lease-expiry"),
+    ),
+    "tests/lab/targets/service/test_service_faults.py": ("loss", "wan"),
+    "tests/lab/targets/test_cluster_runs.py": ("cluster-shutdown", "disaster-recovery"),
+    "tests/lab/targets/test_data_service_runs.py": ("s3-sigv4",),
+    "tests/lab/targets/test_iam_runs.py": ("iam-asking-service",),
+    "tests/lab/targets/test_kubernetes_suite.py": ("kubernetes",),
+    "tests/lab/targets/test_prismnet_runs.py": ("prismnet-ovn-leader",),
+    "tests/lab/targets/vmc/test_linux_runs.py": ("vm-power-cut-all",),
+    "tests/lab/targets/vmc/test_storage_runs.py": ("vm-disk-full",),
+    "tests/lab/targets/vmc/test_undo_run.py": ("vm-undo",),
+    "tests/lab/targets/vmc/test_vm_failover.py": ("vm-host-death",),
+    "tests/lab/targets/vmc/test_vm_runs.py": (
+        *("vm-host-freeze", "vm-host-isolated", "vm-keeper-freeze", "vm-qemu-kill", "vm-drain"),
+        *("vm-control-plane-restart", "vm-second-copy", "vm-store-lost", "service-restart"),
+    ),
+}
+"""The scenarios that each test module runs with fewer trials, in CI or in the step ``scenarios/tests``."""
+VARIANT_OF = {
+    "soak": "storm",
+    "cluster-storm-rbd": "cluster-storm",
+    "cluster-upgrade-previous": "cluster-upgrade",
+    "cluster-year-witness": "cluster-year",
+    "kubernetes-etcd": "kubernetes",
+    "patroni-etcd": "patroni",
+}
+"""The scenario that each of these repeats: for longer, in another layout, on Ceph or on etcd."""
+COVERED = tuple(f"lab/{name}" for name in (*itertools.chain(*RUN_BY_TESTS.values()), *VARIANT_OF))
+"""The steps that only repeat another check. `./dev soak` runs them, and the release check does if they are named."""
 _CLIENTS = ("opentofu", "opentofu-example", "ansible", "ansible-modules", "packer")
-_OF_TESTS_AND_OTHER_SYSTEMS = (
-    *(f"mutation/{kind}" for kind in (*KINDS, "storage")),
-    *(f"third-party/{name}" for name in ("tests", *_CLIENTS)),
-    "nested-kvm",
-)
-"""Steps that judge our tests, or our compatibility with other software. Together they take hours."""
-FOR_THE_SOAK = (
-    *(f"lab/{name}" for name in (*_SIMULATED, *_TESTED, *_REPEATED)),
-    "scenarios/lab-runs",
-    *_OF_TESTS_AND_OTHER_SYSTEMS,
-)
-"""The steps that `./dev soak` runs instead of the release check."""
-_LAB_RUNS = (
-    *("tests/lab/targets/vmc/test_linux_runs.py", "tests/lab/targets/vmc/test_storage_runs.py"),
-    *("tests/lab/targets/test_prismnet_runs.py", "tests/lab/targets/cluster_storm/test_cluster_full_run.py"),
-    "tests/lab/scenarios/test_storm_runs.py",
-)
-"""Test modules that run scenarios of the lab part again, with fixed seeds."""
 _MEASURED = (
-    *("partial-failures", "cluster-storm", "cluster-upgrade", "cluster-year", "vm-why-slow"),
-    *("vm-power-cut", "vm-power-cut-one-link", "vm-cable-replug", "leader-kill", "pause"),
+    *("partial-failures", "cluster-storm", "cluster-upgrade", "cluster-year", "cluster-scale", "vm-why-slow"),
+    *("vm-power-cut", "vm-power-cut-one-link", "vm-cable-replug", "vm-replica-failover"),
+    *("vm-live-migration", "vm-migration-under-load", "vm-storageless-migration"),
+    *("prismnet-migration", "prismnet-gateway", "s3-node-failure", "flaredb-node-failure"),
+    *("leader-kill", "leader-term", "pause", "val13"),
 )
-"""Scenarios that need both cores, or whose times the README publishes."""
+"""Scenarios that need both cores, or whose times the manual promises."""
 _BUILD = "compiled/build"
 """Servers use the compiled modules as soon as they exist. The package has them, so every run begins with them."""
 _DEBIAN_PACKAGES = {
@@ -101,15 +95,14 @@ def all_steps() -> Steps:
         "package": ("./dev", "package", "test"),
         "versions": (*tests, "--release", "versions"),
         **{step: command for step, command in shared.items() if step.removeprefix("lab/") not in SUITES},
-        "scenarios/tests": (*tests, *(f"--ignore={path}" for path in _LAB_RUNS), "--release", "scenarios"),
+        "scenarios/tests": (*tests, "--release", "scenarios"),
         **shared,
-        **{f"lab/{name}": scenarios[f"lab/{name}"] for name in _MEASURED},
-        "scenarios/lab-runs": (*tests, *_LAB_RUNS, "--release", "scenarios"),
         "third-party/tests": (*tests, "--release", "third-party"),
         **{f"third-party/{name}": (*client, name, OUT) for name in _CLIENTS},
         **{f"mutation/{kind}": (sys.executable, "-m", "tools.mutation", kind) for kind in KINDS},
         "mutation/storage": (sys.executable, "-m", "tools.mutation.planted"),
         "nested-kvm": (*tests, "--release", "nested-kvm"),
+        **{f"lab/{name}": scenarios[f"lab/{name}"] for name in _MEASURED},
     }
     write = (sys.executable, "-m", "tools.manual.figures")
     steps["figures/results"] = (*write, "results", *filter(decides_a_release, scenarios))
@@ -141,7 +134,7 @@ def is_benchmark(step: str) -> bool:
 
 
 def decides_a_release(step: str) -> bool:
-    return step not in FOR_THE_SOAK and not is_benchmark(step)
+    return step not in COVERED and not is_benchmark(step)
 
 
 def _is_measured(step: str) -> bool:
@@ -150,7 +143,7 @@ def _is_measured(step: str) -> bool:
 
 def runs_alone(step: str) -> bool:
     """Return whether no other step may run beside this one."""
-    return step.startswith("figures/") or step in (*FOR_THE_SOAK, _BUILD) or _is_measured(step)
+    return step.startswith("figures/") or step == _BUILD or _is_measured(step)
 
 
 def select(steps: Steps, names: Sequence[str]) -> Steps:

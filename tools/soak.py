@@ -1,7 +1,8 @@
 """Look for rare failures with fresh seeds for as long as you ask. Run: ./dev soak
 
-The stages take turns until the time is over or one of them fails. Each prints the command that repeats it. The evidence
-of a storm is kept only if the storm fails or is interrupted. Ctrl-C stops the current stage and all its processes.
+Every stage is a longer repetition of a check in CI or in `./dev release-check`. The stages take turns until the time is
+over or one of them fails. Each prints the command that repeats it. The evidence of a storm is kept only if the storm
+fails or is interrupted. Ctrl-C stops the current stage and all its processes.
 The stage `scenarios` runs only if you name it, or ask for at least six hours.
 
 Exit status: 0 if nothing was found, 1 if a stage failed, 130 after Ctrl-C.
@@ -21,7 +22,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tools.long_command import ROOT, interrupt_on_signals, run
-from tools.release_steps import FOR_THE_SOAK
+from tools.release_steps import COVERED
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.units import parse_duration
@@ -62,10 +63,6 @@ def _storm(turn: Turn, *options: str, scenario: str = "storm") -> Sequence[str]:
     return (*PLASMA, "lab", "run", scenario, turn.minutes, f"--seed={turn.seed}", f"--out={turn.out}", *options)
 
 
-def _client(name: str, turn: Turn) -> Sequence[str]:
-    return (sys.executable, "tests/vmc/ec2_clients_run.py", name, f"--out={turn.out}")
-
-
 def _raft(turn: Turn) -> Sequence[str]:
     modules = ("tests/raft/test_simulation.py", "tests/raft/test_membership_churn.py")
     seeds = f"PLASMA_RAFT_SEEDS={max(60, int(turn.seconds))}"
@@ -99,16 +96,10 @@ STAGES = {
         "random operations with faults during them on an installed cluster",
         lambda turn: _storm(turn, f"--nodes={3 + turn.seed % 2}", scenario="cluster-storm"),
     ),
-    "opentofu": Stage(
-        "OpenTofu, with empty plans after a replacement and a restore", lambda turn: _client("opentofu", turn)
-    ),
-    "ansible": Stage(
-        "the Ansible example, which must change nothing the second time", lambda turn: _client("ansible", turn)
-    ),
     "scenarios": Stage(
-        "what the release check leaves out, and every scenario with its time limits; one turn takes several hours",
-        lambda _: (sys.executable, "-m", "tools.release_check", "--alone", "lab", *FOR_THE_SOAK),
-        overrun_s=16 * 3600.0,
+        "the scenarios of which a release runs only fewer trials or another variant; one turn takes about two hours",
+        lambda _: (sys.executable, "-m", "tools.release_check", "--alone", *COVERED),
+        overrun_s=8 * 3600.0,
     ),
 }
 

@@ -1,13 +1,25 @@
-"""The release check and the soak cover what CI leaves out. Only steps that passed on the same sources are skipped."""
+"""The release check covers what CI leaves out. Only steps that passed on the same sources are skipped."""
 
+import ast
 import json
 import runpy
 import subprocess
 
 import pytest
+from tools.long_command import ROOT
 from tools.other_load import VERDICT_ONLY
 from tools.release_check import check, sources_digest
-from tools.release_steps import FOR_THE_SOAK, PARTS, all_steps, is_benchmark, preparation, runs_alone, select
+from tools.release_steps import (
+    COVERED,
+    PARTS,
+    RUN_BY_TESTS,
+    VARIANT_OF,
+    all_steps,
+    is_benchmark,
+    preparation,
+    runs_alone,
+    select,
+)
 from tools.run_canary import MUST_FAIL, main
 
 from plasmacloud.lab.registry.scenarios import SCENARIOS
@@ -26,10 +38,29 @@ def test_no_step_deletes_the_directory_of_another_when_it_starts():
     assert not [(outer, inner) for outer in steps for inner in steps if inner.startswith(f"{outer}/")]
 
 
-def test_the_soak_runs_every_check_that_the_release_check_leaves_out():
+def test_the_release_check_leaves_only_benchmarks_and_covered_scenarios_out_and_the_soak_repeats_those():
     steps = all_steps()
     left_out = {step for step in steps.keys() - select(steps, []).keys() if not is_benchmark(step)}
-    assert left_out == set(FOR_THE_SOAK) <= set(runpy.run_module("tools.soak")["STAGES"]["scenarios"].command(None))
+    assert left_out == set(COVERED) <= set(runpy.run_module("tools.soak")["STAGES"]["scenarios"].command(None))
+
+
+@pytest.mark.parametrize("module", RUN_BY_TESTS)
+def test_a_module_that_covers_scenarios_runs_the_lab_with_their_names(module):
+    nodes = list(ast.walk(ast.parse((ROOT / module).read_text())))
+    assert set(RUN_BY_TESTS[module]) <= {node.value for node in nodes if isinstance(node, ast.Constant)}
+    assert {"run_lab", "run_faults", "run_together"} & {node.id for node in nodes if isinstance(node, ast.Name)}
+
+
+@pytest.mark.parametrize(("variant", "original"), VARIANT_OF.items())
+def test_a_variant_extends_a_scenario_that_runs_before_a_release(variant, original):
+    catalogue = {**SCENARIOS, **SUITES}
+    assert isinstance(catalogue[variant], type(catalogue[original]))
+    assert original not in VARIANT_OF
+
+
+def test_a_release_needs_the_lying_drive_the_clients_the_mutations_and_kvm():
+    needed = {"lab/cluster-acceptance", "third-party/opentofu", "mutation/permission", "mutation/storage", "nested-kvm"}
+    assert needed <= select(all_steps(), []).keys()
 
 
 def test_a_release_needs_a_year_a_long_storm_and_an_upgrade_that_each_have_the_machine_to_themselves():
@@ -79,10 +110,6 @@ def test_a_scenario_is_held_to_its_time_limits_whenever_it_has_the_machine_to_it
     assert (tmp_path / step / "log").read_text().strip() == arguments
 
 
-def test_the_soak_holds_every_scenario_to_its_time_limits():
-    assert {"--alone", "lab"} <= set(runpy.run_module("tools.soak")["STAGES"]["scenarios"].command(None))
-
-
 @pytest.mark.parametrize("name", [name for name, suite in SUITES.items() if "canary" in suite.target])
 def test_a_canary_passes_its_step_only_by_failing_the_check_for_its_defect(tmp_path, name):
     def status(lab, failed_check):
@@ -114,11 +141,23 @@ def test_a_step_is_left_out_only_when_resuming_after_it_passed_on_the_same_sourc
     assert sorted(log.read_text().split()) == repeated.split()
 
 
-def test_an_uncommitted_change_counts_as_other_sources(tmp_path):
+@pytest.mark.parametrize(
+    ("path", "counts"),
+    [
+        ("src/new.py", True),
+        ("requirements.lock", True),
+        ("tools/package/debian/control", True),
+        ("tools/package/acceptance/steps.py", False),
+        ("tests/test_new.py", False),
+        ("docs/reference/results.md", False),
+    ],
+)
+def test_an_uncommitted_change_of_the_product_counts_as_other_sources(tmp_path, path, counts):
     subprocess.run(["git", "init", "-q", tmp_path], check=True)
     before = sources_digest(tmp_path)
-    (tmp_path / "new.py").touch()
-    assert sources_digest(tmp_path) != before
+    (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
+    (tmp_path / path).touch()
+    assert (sources_digest(tmp_path) != before) == counts
 
 
 def test_the_tools_that_build_the_cloud_image_are_installed_only_for_its_part():

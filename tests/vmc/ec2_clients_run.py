@@ -1,4 +1,4 @@
-"""Runs OpenTofu, Ansible or Packer against a real cluster, for `./dev release-check` and `./dev soak`. It needs root.
+"""Runs OpenTofu, Ansible or Packer against a real cluster, for `./dev release-check`. It needs root.
 
 The client is downloaded on first use: OpenTofu and its AWS provider (1.3 GB) with micromamba, Ansible with pip, and
 Packer from Debian 12, whose version still includes the Amazon builder. The OpenTofu example gets a Debian guest, which

@@ -38,7 +38,6 @@ from .benchmark_tables import to_markdown
 
 RESULTS = DOCS / "reference" / "results.md"
 BENCHMARKS = DOCS / "contributors" / "benchmarks.md"
-OUTPUTS = (RESULTS, RESULTS.with_suffix(".json"), BENCHMARKS)
 _TABLE = re.compile(r"<!-- figures/(?P<name>\S+) -->\n`(?P<command>[^`]+)`.*?(?=<!-- end -->)", re.DOTALL)
 _TRANSIENT = re.compile(
     r"""

@@ -1,6 +1,6 @@
 """A disk that fills up under the reference VM, on a real cluster.
 
-`tests/vmc/storage` covers disk errors, hangs and TRIM, and `./dev soak` runs their lab scenarios.
+`tests/vmc/storage` covers disk errors, hangs and TRIM, and the release check runs their lab scenarios.
 """
 
 import pytest
