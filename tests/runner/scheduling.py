@@ -53,11 +53,16 @@ _WHOLE_CLOUD_MODULES = (
     "tests/lab/targets/vmc/test_vm_failover.py",
     "tests/lab/targets/vmc/test_vm_runs.py",
 )
+_ARCHIVES = "tests/released/test_released.py"
+_WAITING_ARCHIVES = ("derived", "backups", "jobs", "drives", "termination", "volumes", "chains")
+"""These archives take half of their module's time and have no fixed addresses, so a second worker can open them."""
 UNKNOWN = Cost(wall_s=10.0, cpu_s=3.0)
 
 
 def unit_of(test: str) -> str:
     """Return the name of the group of tests that one worker runs together."""
+    if module_of(test) == _ARCHIVES and test.removesuffix("]").rpartition("/")[2] in _WAITING_ARCHIVES:
+        return f"{_ARCHIVES}::waiting"
     return WHOLE_CLOUDS if module_of(test) in _WHOLE_CLOUD_MODULES else module_of(test)
 
 

@@ -38,3 +38,10 @@ def test_idle_and_low_priority_time_of_the_own_cores_is_spare() -> None:
 
 def test_workers_get_separate_ports_and_a_replacement_stays_in_the_range() -> None:
     assert [port_range("2000-2999", worker, 2) for worker in range(3)] == ["2000-2499", "2500-2999", "2000-2499"]
+
+
+def test_two_workers_share_the_archives_and_those_with_fixed_addresses_stay_together() -> None:
+    def unit(archive):
+        return unit_of(f"tests/released/test_released.py::test_data_stored_by_each_release_opens_completely[{archive}]")
+
+    assert unit("0.1.0/cluster-killed") == unit("0.7.0/machine") == unit("0.6.0/standby") != unit("0.7.0/derived")
