@@ -27,6 +27,8 @@ from plasmacloud.sim.kernel.drive import EPOCH_NS
 from plasmacloud.sim.violation import Violation
 from plasmacloud.vmc.model.records import VMS, VmSpec
 from plasmacloud.vmc.model.site_roles import ACTIVE, Role, SiteLink, knows, reported
+from plasmacloud.vmc.service import vms
+from plasmacloud.vmc.service.adoption import adopt_disk, list_orphans
 from plasmacloud.vmc.service.images import image_servers
 from plasmacloud.vmc.service.snapshots.operations import no_progress, snapshot_or_now
 from plasmacloud.vmc.sites import operations, pairing
@@ -93,6 +95,13 @@ class _Site(HostCloud):
             self.note(f"site-{operation.__name__}")
             return True
         return False
+
+    async def adopt_orphans(self) -> None:
+        """Adopt and start the VM if a restored store has forgotten it."""
+        with contextlib.suppress(PlasmaError):
+            for orphan in await list_orphans(self.client):
+                await vms.start(self.client, (await adopt_disk(self.client, orphan.disk)).vm)
+                self.note("site-vm-adopted")
 
     async def claimed_s(self) -> float:
         """Return the time up to which the standby has the data according to this site's status, or minus infinity."""
@@ -308,6 +317,8 @@ class SiteCloud(Cloud):
             await asyncio.sleep(4.0)
             if not self._unsettled() and site.role is Role.PRIMARY and site.has_guest:
                 return
+            if site.role is None:
+                await site.adopt_orphans()
             await site.request(operations.add)
             await site.request(operations.resume if site.role in ACTIVE else operations.promote, dry_run=False)
             if self._unsettled():
