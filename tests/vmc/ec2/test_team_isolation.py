@@ -140,13 +140,28 @@ def test_associations_made_through_the_ec2_api_end_with_their_instance(cloud, nu
     assert references_to(cloud.do(read_state).confirmed, web) == kept | returned
 
 
-def test_the_delete_command_says_where_the_name_stays(cloud, vm_store):
+def test_a_deleted_vms_name_stays_in_its_group_and_passes_to_another_vm_only_on_request(cloud, vm_store):
     project = cloud.add_project()
     add(cloud, project, network=LAN, group={"ssh": SecurityGroup(("web",), ("tcp/22",))})
     launch(cloud, f"web@{project}", network="lan", running=False)
-    result = Cli(env={"PLASMA_ENDPOINTS": ",".join(vm_store.endpoints)})("vm", "delete", f"web@{project}")
+    plasma, web = Cli(env={"PLASMA_ENDPOINTS": ",".join(vm_store.endpoints)}), f"web@{project}"
+    result = plasma("vm", "delete", web)
     assert result.exit_code == 0, result.output
     assert f"stays in the security group ssh@{project}" in result.stderr
+
+    create = ("vm", "create", "ticker", web, "--network", "lan", "--stopped")
+    assert f"is still in the security group ssh@{project}" in plasma(*create).stderr
+    launch(cloud, f"other@{project}", running=False)
+    assert plasma("vm", "delete", f"other@{project}").exit_code == 0
+    (other,) = (it for it in cloud.do(trash.read_trash) if it.entry.vm == f"other@{project}")
+    with pytest.raises(vms.NameTaken, match="from a deleted VM"):
+        cloud.do(lambda client: trash.restore(client, other, "web"))
+    assert plasma(*create, "--inherit-references").exit_code == 0
+
+    assert plasma("vm", "delete", web).exit_code == 0
+    for members in ((), ("web",)):  # A name that is declared anew awaits a new VM.
+        add(cloud, project, group={"ssh": SecurityGroup(members, ("tcp/22",))})
+    assert plasma(*create).exit_code == 0
 
 
 def test_every_explicit_value_of_within_is_given_to_the_guest(cloud, vm_store):

@@ -44,7 +44,7 @@ from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.model.trash import TRASH
 from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.adoption import list_orphans, network_warnings
-from plasmacloud.vmc.service.vms.memberships import reassociate
+from plasmacloud.vmc.service.vms.memberships import reassociate, refuse_vacated_name
 from plasmacloud.vmc.sites.traces import read_later_link
 from plasmacloud.vmc.tasks.goals import follow_live_restore
 
@@ -117,6 +117,8 @@ class VmRestore:
             saved = SavedVm.of(reader.manifest)
             saved = replace(saved, seed=seed or saved.seed)
             spec = await self._new_spec(saved, name, start=start)
+            if name not in (saved.spec.name, self._known_as) and not self._exempt:
+                await refuse_vacated_name(self._client, name, _groups_in(saved, spec.project))
             await self._check_limits(spec, {volume: it.size_bytes for volume, it in reader.manifest.files.items()})
             for volume in spec.volumes:
                 if not volume.deleted and volume.name not in reader.manifest.files:
@@ -140,7 +142,7 @@ class VmRestore:
         spec = replace(with_origins(spec, saved.spec), running=spec.running and site is None)
         wanted = spec
         spec = await vm_service.create(
-            self._client, spec, saved.seed, also=lambda _: also, exempt=self._exempt, site=site
+            self._client, spec, saved.seed, also=lambda _: also, exempt=self._exempt, inherits=True, site=site
         )
         for warning in network_warnings(wanted, spec):
             self._say(warning)

@@ -200,8 +200,8 @@ def resume(settings: CloudSettings, name: str, **waiting: Any) -> None:
 def delete(settings: CloudSettings, name: str, force: bool, purge: bool, yes: bool, **waiting: Any) -> None:
     """Move a stopped VM to the trash, from which `plasma trash restore` brings it back for a day.
 
-    Its name stays in the security groups, load balancers and floating addresses in which you have declared it.
-    Volumes that the EC2 API has promised to keep are not deleted.
+    Its name stays in the security groups, load balancers and floating addresses in which you have declared it, and
+    is not free for another VM while it does. Volumes that the EC2 API has promised to keep are not deleted.
     """
     from plasmacloud.common.network_model.references import describe_references
     from plasmacloud.vmc.service.convergence import has_converged
@@ -221,7 +221,9 @@ def delete(settings: CloudSettings, name: str, force: bool, purge: bool, yes: bo
     asking_if_permanent(request, permanent=purge)
     if before and (kept := settings.run(lambda cloud: _references(cloud, name))) is not None:
         if kept:
-            errors.say(safe(f"the name {name} stays in {describe_references(kept)}, for the next VM of that name"))
+            errors.say(
+                safe(f"the name {name} stays in {describe_references(kept)}, and is reserved until you remove it there")
+            )
         if ended := before - kept:
             errors.say(safe(f"{name} was removed from {describe_references(ended)}"))
 

@@ -47,6 +47,11 @@ if TYPE_CHECKING:
     network={"multiple": True, "help": "Repeat it for further NICs. Default: none."},
 )
 @click.option("--stopped", is_flag=True, help="Create the VM without starting it.")
+@click.option(
+    "--inherit-references",
+    is_flag=True,
+    help="Take over the security groups, load balancers and addresses that still name a deleted VM called NAME.",
+)
 @wait_options
 @project_command("name")
 def create(
@@ -56,6 +61,7 @@ def create(
     disk: tuple[tuple[str, WantedDisk], ...],
     network: tuple[GivenNic, ...],
     stopped: bool,
+    inherit_references: bool,
     within: float,
     wait: bool,
     **values: Any,
@@ -75,7 +81,7 @@ def create(
         given = with_first_nic(given, network[0]) | {"nics": further or None}
     options = CloudInitOptions(**{option: given.pop(option) for option in CLOUD_INIT_OPTIONS if option in given})
     given["cloud_init"] = with_options(given.get("cloud_init"), options)
-    new = NewVm(name=name, image=image, running=not stopped, **given)
+    new = NewVm(name=name, image=image, running=not stopped, inherit_references=inherit_references or None, **given)
 
     async def order(cloud: "Cloud") -> VmSpec:
         return await cloud.create(new, errors.say)

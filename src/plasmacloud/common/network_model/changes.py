@@ -23,7 +23,7 @@ from plasmacloud.common.network_model.errors import InvalidNetwork, NetworkError
 from plasmacloud.common.network_model.incarnations import INCARNATIONS, Incarnations, incarnations_in
 from plasmacloud.common.network_model.lockout import lockouts
 from plasmacloud.common.network_model.projects import check_share, check_size, uplink_addresses, with_full_references
-from plasmacloud.common.network_model.references import without_members
+from plasmacloud.common.network_model.references import forget_vacated, without_members
 from plasmacloud.common.network_model.state import NetworkState, read_state, trial_key
 from plasmacloud.common.network_model.topology import KINDS, Topology, differences
 from plasmacloud.common.network_model.validation import checked, members_named
@@ -102,6 +102,7 @@ async def change(
                 events = {project: _rollback_event(state, wanted, project, trial_s) for project in projects}
                 txn = txn.then(*(deferred.defer(lease, project, event) for project, event in events.items()))
         else:
+            txn = txn.then(*forget_vacated(state, wanted).success)
             lease, values = (
                 0,
                 {records.TOPOLOGY: msgspec.json.encode(_with_projects(state.confirmed, projects, wanted))},

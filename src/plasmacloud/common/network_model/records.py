@@ -12,6 +12,7 @@
     /plasmacloud/vnet/v1/paths/HOST   `PathReport`  the host, on a lease
     /plasmacloud/vnet/v1/moving/INTERFACE/HOST      the source of a migration, on a lease, until the target has all of
                                                     the VM's tracked connections
+    /plasmacloud/vnet/v1/vacated/VM   empty         the deletion of a VM whose name stays in the topology
 
 The prefix sorts next to the VM prefix, so one watch covers both and nothing else.
 """
@@ -32,6 +33,7 @@ HOSTS: Final = store_keys.NETWORK_HOSTS
 STATUS: Final = store_keys.LIVE_NETWORK
 PATHS: Final = PREFIX + "paths/"
 MOVING: Final = PREFIX + "moving/"
+VACATED: Final = PREFIX + "vacated/"
 CONNECTIONS: Final = store_keys.VNET + "volatile/connections/"
 """The batches of `prismnet.handover`, by target host and interface. They lie outside the range that others watch."""
 VMS: Final = store_keys.VMS

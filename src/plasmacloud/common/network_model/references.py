@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from plasmacloud.client import Txn, mod_revision, put
+from plasmacloud.client import Txn, delete, mod_revision, put
 from plasmacloud.common.network_model import records
 from plasmacloud.common.network_model.state import NetworkState, trial_key
 from plasmacloud.common.network_model.topology import Topology
@@ -19,6 +19,7 @@ _TITLES: Final = {
     "floating": "floating address",
     "port": "shared address",
 }
+_FORGOTTEN_AT_ONCE: Final = 16
 
 
 class Reference(NamedTuple):
@@ -62,6 +63,20 @@ def _without(topology: Topology, member: str, references: Collection[Reference])
             resource = replace(resource, members=tuple(it for it in resource.members if it != member))
         topology = topology.with_one(kind, name, resource)
     return topology
+
+
+def all_references(state: NetworkState, vm: str) -> set[Reference]:
+    """Return the references to a VM in the confirmed topology and in an unconfirmed change."""
+    return references_to(state.topology, vm) | references_to(state.confirmed, vm)
+
+
+def forget_vacated(state: NetworkState, wanted: Topology) -> Txn:
+    """Return the transaction that frees the names of deleted VMs to which the topology no longer refers."""
+    names = (key.removeprefix(records.VACATED) for key in state.view if key.startswith(records.VACATED))
+    used = {floating.to for floating in wanted.floating.values()}
+    used.update(*(it.members for kind in (wanted.group, wanted.balancer, wanted.port) for it in kind.values()))
+    free = [name for name in names if name not in used and project_of(name) not in state.trials]
+    return Txn().then(*(delete(records.VACATED + name) for name in free[:_FORGOTTEN_AT_ONCE]))
 
 
 def release_vm(state: NetworkState, vm: str, references: Collection[Reference]) -> Txn:

@@ -294,10 +294,11 @@ class _Launch:
         for attempt in range(_ATTEMPTS):
             if earlier := call.created_before(asked.client_token, index):
                 return earlier, None
+            is_replacement = any(it.name == name for it in call.view.terminated.values())
             try:
                 spec = await create_vm(
                     call.client,
-                    NewVm(name=name, **self._settings | parameters),
+                    NewVm(name=name, inherit_references=is_replacement, **self._settings | parameters),
                     preferred_address=self._address,
                     also=lambda spec: self._records(spec, index, first_id),
                 )

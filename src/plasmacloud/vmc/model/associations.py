@@ -1,8 +1,8 @@
 """Tells the references to a VM that end with it from those that the user has declared in the topology.
 
-A declared reference is to a name, so it also applies to the next VM of that name. An *association* is a reference that
-the EC2 API or a clone has added for one particular VM. Each has an empty key, ``PREFIX/UUID/KIND/NAME``, which is
-written in the same transaction as the topology.
+A declared reference is to a name, and stays when the VM is deleted. The name is then marked as *vacated*, so that no
+other VM takes it by accident. An *association* is a reference that the EC2 API or a clone has added for one particular
+VM. Each has an empty key, ``PREFIX/UUID/KIND/NAME``, which is written in the same transaction as the topology.
 """
 
 import time
@@ -13,7 +13,8 @@ import msgspec
 
 from plasmacloud.base import store_keys
 from plasmacloud.client import Client, Txn, delete, put
-from plasmacloud.common.network_model.references import Reference, references_to, release_vm
+from plasmacloud.common.network_model.records import VACATED
+from plasmacloud.common.network_model.references import Reference, all_references, references_to, release_vm
 from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.common.network_model.topology import Topology
 from plasmacloud.vmc.model import site_roles
@@ -36,9 +37,15 @@ def record_associations(spec: VmSpec, before: Topology, after: Topology) -> Txn:
     return Txn().then(*(put(_key(spec, it), b"") if it in new else delete(_key(spec, it)) for it in sorted(old ^ new)))
 
 
-async def end_identity(client: Client, state: NetworkState, spec: VmSpec) -> Txn:
-    """Return the transaction that ends a VM's associations and its replication. Raises `PlasmaError`."""
-    txn = release_vm(state, spec.name, await read_associations(client, state, spec))
+async def end_identity(client: Client, state: NetworkState, spec: VmSpec, *, vacates: bool = True) -> Txn:
+    """Return the transaction that ends a VM's associations and its replication. Raises `PlasmaError`.
+
+    Without ``vacates``, the VM's creation is being undone, so the declared references still await their VM.
+    """
+    associations = await read_associations(client, state, spec)
+    txn = release_vm(state, spec.name, associations)
+    if vacates and all_references(state, spec.name) - associations:
+        txn = txn.then(put(VACATED + spec.name, b""))
     if spec.site_link is not None and not spec.is_temporary:
         tombstone = site_roles.deleted(spec.site_link, time.time_ns())
         if violation := judge(spec.name, spec.site_link, tombstone, Grounds()):
@@ -49,7 +56,7 @@ async def end_identity(client: Client, state: NetworkState, spec: VmSpec) -> Txn
 
 async def read_associations(client: Client, state: NetworkState, spec: VmSpec) -> set[Reference]:
     """Return the references that end with a VM. Raises `ClientError`."""
-    references = references_to(state.topology, spec.name) | references_to(state.confirmed, spec.name)
+    references = all_references(state, spec.name)
     recorded = {kv.key.decode() for kv in await client.get(_key(spec), prefix=True)} if references else set()
     if references and not spec.deleted and _key(spec) not in recorded and await _is_live_ec2_instance(client, spec):
         return {it for it in references if it.kind in ("group", "floating")}  # Up to 0.4.0, none was recorded.

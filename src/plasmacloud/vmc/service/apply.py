@@ -122,7 +122,7 @@ async def _write(client: "Client", step: Step, warn: Warn = None, *, dry_run: bo
         fields.pop("after", None)  # `plan` has checked it, and may name VMs that do not exist yet.
     fields |= {"configuration": wanted.configuration, "warn": warn, "dry_run": dry_run}
     if launches:
-        return await vms.launch(client, name=step.vm, **fields)
+        return await vms.launch(client, name=step.vm, inherit_references=True, **fields)  # The file declares the name.
     if step.changes.keys() - {"running"}:
         return await vms.change(client, step.vm, **fields)
     return None

@@ -44,7 +44,7 @@ from plasmacloud.vmc.service.projects.allocation import Allocator, in_turn
 from plasmacloud.vmc.service.snapshots.copies import attached_to
 from plasmacloud.vmc.service.vms.checks import admit, allocate_address
 from plasmacloud.vmc.service.vms.live_inventory import read_records
-from plasmacloud.vmc.service.vms.memberships import create_missing_groups, join_groups, reassociate
+from plasmacloud.vmc.service.vms.memberships import create_missing_groups, join_groups, reassociate, refuse_vacated_name
 from plasmacloud.vmc.service.vms.network_checks import check_joined_networks
 from plasmacloud.vmc.service.vms.reads import read_networks
 from plasmacloud.vmc.service.vms.writes import ATTEMPTS, join_transactions
@@ -273,6 +273,8 @@ async def _plan(client: "Client", saved: TrashedVm, name: str, say: Say) -> tupl
     view = {**await read_prefixes(client, *prefixes_of(current)), records.VMS + current.name: record}
     copies = decode_or_none(view.get(records.COPIES + current.disk), Copies)
     _refuse_conflicts(now, current, name)
+    if name != saved.spec.name:
+        await refuse_vacated_name(client, name, saved.groups)
     spec = replace(_with_settings(_with_discarded(current, saved), saved.spec, say), name=name)
     if (nic := parse_nic(spec.segment)) and nic.network not in (await read_networks(client)).confirmed.network:
         say(f"the network {nic.network} has been deleted, so {name} has none; see `plasma vm set --network`")

@@ -5,6 +5,7 @@ number of `DiskWrite`, each followed by its data, and a length of zero. The VM i
 one transaction, so an interrupted import leaves nothing behind.
 """
 
+import functools
 from collections.abc import AsyncIterator, Callable
 from typing import TYPE_CHECKING, Annotated, Final, TypeVar
 
@@ -86,6 +87,7 @@ async def import_vm(
     if header.adopt:
         authorize_adoption()
     warnings: list[str] = []
+    create = functools.partial(vms.create, client, cloud_init=new.cloud_init, inherits=bool(new.inherit_references))
     spec = await create_vm(client, new, warnings.append, dry_run=True)
     inventory = await vms.read_inventory(client)
     if not host_capacities(inventory):
@@ -95,10 +97,10 @@ async def import_vm(
         if await _read_message(stream, DiskWrite) is not None:
             raise ConfigError(ALL_OR_NONE)
         spec = await with_adopted_images(spec, header.adopt, (await recipients(servers))[0])
-        await vms.create(client, spec, new.cloud_init, dry_run=True)
+        await create(spec, dry_run=True)
         if not dry_run:
             async with recording(client, "import", name, uuid=spec.uuid) as task:
-                await vms.create(client, spec, new.cloud_init)
+                await create(spec)
                 with after_commit():
                     await await_adoption(client, spec)
                 task.result = f"adopted {', '.join(header.adopt.values())} in the pool {spec.pool}"
@@ -111,7 +113,7 @@ async def import_vm(
                 sizes, header.data_bytes, _writes(stream, task), "import", "temporary, from an import"
             )
             async with upload_for_new_vm(client, spec, servers, content) as (spec, record):
-                await vms.create(client, spec, new.cloud_init, also=lambda _: record)
+                await create(spec, also=lambda _: record)
             task.result = f"imported into the pool {spec.pool}"
     return ImportResult(name=name, uuid=spec.uuid, warnings=warnings, cannot_start=_why_no_host(spec, inventory))
 

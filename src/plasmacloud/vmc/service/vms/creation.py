@@ -10,6 +10,7 @@ from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import OutcomeUnknown, Txn, missing, put, still_unknown
 from plasmacloud.common.network_model.addresses import back_off
 from plasmacloud.common.network_model.nics import parse_nic
+from plasmacloud.common.network_model.records import VACATED
 from plasmacloud.common.network_model.topology import SecurityGroup
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.identity.projects import project_of, usable_from
@@ -56,7 +57,7 @@ from plasmacloud.vmc.service.vms.errors import (
     NotAllowedInProject,
     UnbootableImage,
 )
-from plasmacloud.vmc.service.vms.memberships import join_groups
+from plasmacloud.vmc.service.vms.memberships import join_groups, refuse_vacated_name
 from plasmacloud.vmc.service.vms.network_checks import check_joined_networks
 from plasmacloud.vmc.service.vms.reads import read_allocator, read_inventory, read_networks
 from plasmacloud.vmc.service.vms.writes import ATTEMPTS, Also, join_transactions
@@ -85,9 +86,14 @@ _NOT_COPIED: Final = (
 
 
 class NewVm(VmSettings, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A VM to create. Without ``memory_mib``, it gets as much memory as its image and firmware need."""
+    """A VM to create. Without ``memory_mib``, it gets as much memory as its image and firmware need.
+
+    With ``inherit_references``, it takes over the security groups, load balancers and floating or shared addresses that
+    still name a deleted VM. Otherwise, such a name is refused.
+    """
 
     name: str
+    inherit_references: bool | None = None
     memory_mib: Memory | None = None  # type: ignore[assignment]
 
 
@@ -95,7 +101,7 @@ async def launch(
     client: "Client", image: str, name: str, *, configuration: Configuration = UNCHANGED, **arguments: Any
 ) -> VmSpec:
     """Work like `create_vm`, but take the basic settings as keyword arguments."""
-    basic = {field: arguments.pop(field) for field in BASIC_SETTINGS if field in arguments}
+    basic = {field: arguments.pop(field) for field in (*BASIC_SETTINGS, "inherit_references") if field in arguments}
     new = NewVm(name=name, image=image, **basic, **msgspec.structs.asdict(configuration.configuration))
     return await create_vm(client, new, **arguments)
 
@@ -172,7 +178,15 @@ async def create_vm(
     if usual_mib and seed is not None and not nics_of(wanted):
         say(f"{name} has no NIC; to give it one, set its network")
     return await create(
-        client, wanted, seed, is_typed=True, warn=warn, dry_run=dry_run, also=also, preferred_address=preferred_address
+        client,
+        wanted,
+        seed,
+        is_typed=True,
+        warn=warn,
+        dry_run=dry_run,
+        also=also,
+        preferred_address=preferred_address,
+        inherits=bool(new.inherit_references),
     )
 
 
@@ -228,6 +242,7 @@ async def create(
     also: Also = None,
     exempt: bool = False,
     is_typed: bool = False,
+    inherits: bool = False,
     preferred_address: str = "",
     groups: Mapping[str, SecurityGroup] | None = None,
     site: SiteLink | None = None,
@@ -239,6 +254,7 @@ async def create(
     and accepts volumes whose images are gone.
     The VM joins ``groups`` in the transaction that creates it. Without an address, it tries ``preferred_address``.
     ``is_typed`` says that the user has named its networks, which are then checked for typing errors.
+    Unless it ``inherits`` them or is exempt, its name must be free of a deleted VM's references.
     Its role between two sites is ``site``, because a clone or a restored VM must not inherit its original's.
     """
     name, card = check_name(spec.name), parse_nic(spec.segment)
@@ -273,6 +289,11 @@ async def create(
             txn = join_transactions(txn, nics, now.transaction(wanted), also(wanted) if also else Txn())
             if groups:
                 txn = join_transactions(txn, join_groups(await read_networks(client), wanted, groups))
+            if not (inherits or exempt):
+                if attempt or dry_run:
+                    await refuse_vacated_name(client, name, groups or ())
+                else:  # The usual creation needs no further read.
+                    txn = txn.when(missing(VACATED + name))
             txn = txn.when(missing(key), missing(owner)).then(put(key, rewrite(None, wanted)))
             if cloud_init is not None:
                 txn = txn.then(put(records.SEEDS + name, records.encode_record(cloud_init)))

@@ -64,7 +64,7 @@ async def delete(
         wish = None if is_own or spec.is_temporary else await _wish(client, spec, actor, purge=purge)
         if wish is None:
             state = NetworkState(await read_records(client, network_records.TOPOLOGY, network_records.TRIAL))
-            spec, txn = replace(spec, deleted=True), await end_identity(client, state, spec)
+            spec, txn = replace(spec, deleted=True), await end_identity(client, state, spec, vacates=not is_own)
         else:
             spec = replace(spec, repeated_stops=spec.repeated_stops + 1)  # It tells whether a lost request was stored.
             txn = Txn().then(put(TERMINATIONS + name, msgspec.json.encode(wish)))

@@ -1,4 +1,4 @@
-"""Gives a cloned or restored VM the security groups and the floating addresses of its original."""
+"""Gives a cloned or restored VM the security groups and the floating addresses of its original, and of no other."""
 
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING
@@ -14,7 +14,7 @@ from plasmacloud.common.network_model.changes import change, check_total_size
 from plasmacloud.common.network_model.errors import InvalidNetwork, NetworkError
 from plasmacloud.common.network_model.nics import is_on_ovn
 from plasmacloud.common.network_model.projects import check_size
-from plasmacloud.common.network_model.references import Reference, unassigned
+from plasmacloud.common.network_model.references import Reference, all_references, describe_references, unassigned
 from plasmacloud.common.network_model.rules import Direction, parse_rule
 from plasmacloud.common.network_model.state import NetworkState, read_state
 from plasmacloud.common.network_model.topology import SecurityGroup, Topology
@@ -22,7 +22,7 @@ from plasmacloud.identity.projects import project_of, qualify
 from plasmacloud.identity.records import DEFAULT_PROJECT
 from plasmacloud.vmc.model.associations import begin_associations, record_associations
 from plasmacloud.vmc.model.records import VmSpec
-from plasmacloud.vmc.service.vms.errors import Busy, VmError
+from plasmacloud.vmc.service.vms.errors import Busy, NameTaken, VmError
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -36,6 +36,18 @@ async def read_groups(client: "Client", spec: VmSpec) -> dict[str, SecurityGroup
     if (groups := state.topology.groups_of(spec.name)) != state.confirmed.groups_of(spec.name):
         raise _unconfirmed()
     return groups
+
+
+async def refuse_vacated_name(client: "Client", name: str, groups: Iterable[str] = ()) -> None:
+    """Raise `NameTaken` if a new VM would get references of a deleted one, other than the ``groups`` that it joins."""
+    if (await client.get(network_records.VACATED + name)).first is None:
+        return
+    state = await read_state(client, network_records.TOPOLOGY, network_records.TRIAL)
+    if left := all_references(state, name) - {Reference("group", group) for group in groups}:
+        raise NameTaken(
+            f"the name {name} is still in {describe_references(left)}, from a deleted VM",
+            hint="choose another name, remove it there first, or use `plasma vm create --inherit-references`",
+        )
 
 
 def join_groups(state: NetworkState, spec: VmSpec, groups: Mapping[str, SecurityGroup]) -> Txn:
