@@ -99,7 +99,7 @@ def test_a_workloads_token_needs_its_certificate(
 
     wait_until(lambda: ask(secure.url, "n1") == 200, "the token is accepted with its certificate")
     assert [ask(secure.url, other) for other in ("n2", "ann", "")] == [401, 401, 401]
-    assert ask(server.url, "") == 200, "a server that sees no certificates cannot tell"
+    assert ask(server.url, "") == 401, "a server that sees no certificates cannot check the binding"
     assert token not in secure.log + server.log
     assert "a server certificate and cannot log in" in ann.plasma("login", *get_token[2:]).stderr
     ann.does("iam", "user", "disable", "n1")

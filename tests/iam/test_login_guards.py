@@ -219,8 +219,10 @@ async def test_each_kind_of_account_gets_only_its_own_kind_of_token_and_only_whi
 
 
 @asynchronous
-async def test_a_certificate_bound_token_creates_no_api_token(iam):
+async def test_a_certificate_bound_token_creates_no_api_token(iam, monkeypatch):
     token = await iam.sessions.make_bound_token("robot", b"DER")
+    assert not await iam.accepts(token)
+    monkeypatch.setattr("plasmacloud.common.http_api.guard.client_certificate", lambda _: b"DER")
     assert (await iam.send(token, "POST /v1/api-tokens", {})).status_code == 403
 
 

@@ -17,9 +17,11 @@ from route_tables import MAKERS, applications, operations
 
 import plasmacloud
 from plasmacloud.base.problems import Problem
+from plasmacloud.common.http_api.authentication import CLIENT_CERTIFICATE_SCOPE_KEY
 from plasmacloud.common.http_api.guard import actor_of, require_no_gain, requirement_of, still_admitted
 from plasmacloud.common.http_api.openapi import Operation
 from plasmacloud.identity import records, secret_tokens
+from plasmacloud.identity.access_tokens import confirm
 from plasmacloud.identity.decisions import NEEDED
 from plasmacloud.identity.records import ApiToken, Policy, Project, Role, User
 from support.permissions import denied
@@ -67,14 +69,14 @@ def line(operation: Operation) -> str:
     return f"{operation.method} {operation.path}"
 
 
-def admit(operation: Operation, token: str) -> tuple[int, Any]:
+def admit(operation: Operation, token: str, certificate: bytes | None = None) -> tuple[int, Any]:
     """Run a route's guards for an object of the project shop. Return 200 or the refusal's status, and the scope."""
     values = defaultdict(lambda: "x", name="web@shop", project="shop")
     path = operation.path.format_map(values)
     headers = [(b"host", b"127.0.0.1"), *([(b"authorization", f"Bearer {token}".encode())] if token else [])]
     parameters = {name: values[name] for name in re.findall(r"\{(\w+)\}", operation.path)}
     scope: Any = {"type": "http", "method": operation.method, "path": path, "headers": headers, "state": {}}
-    scope |= {"path_params": parameters}
+    scope |= {"path_params": parameters, "extensions": {CLIENT_CERTIFICATE_SCOPE_KEY: certificate}}
     try:
         # The guard sets context variables, which must not reach later tests.
         contextvars.copy_context().run(operation.handler.authorize_connection(Request(scope)).send, None)
@@ -175,7 +177,7 @@ def test_only_lasting_credentials_grant_access(here: Installation, apps: dict[st
         return str(token)
 
     lasting = [here.token(sub="admin-all", auth_time=int(NOW_S) - 3600), api_token(0)]
-    bound = here.token(sub="admin-all", cnf={"x5t#S256": "x"})
+    bound = here.token(sub="admin-all", cnf={"x5t#S256": confirm(b"DER").thumbprint})
     short = [here.token(sub="admin-all", auth_time=int(NOW_S) - 3601), api_token(NOW_S + 600), bound]
     routes = [each for app in apps.values() for each in operations(app)]
     granting = [each for each in routes if requirement_of(each.handler).grants_access]
@@ -189,12 +191,12 @@ def test_only_lasting_credentials_grant_access(here: Installation, apps: dict[st
     }
     for token in short:
         admitted = provisioning if token.startswith(secret_tokens.API) else []
-        refused = [each for each in routes if admit(each, token)[0] != 200]
+        refused = [each for each in routes if admit(each, token, b"DER")[0] != 200]
         assert refused == [each for each in granting if each not in admitted]
 
     text = 'permit(principal == User::"admin-all", action == Action::"credential.create", resource);'
     here.write({records.POLICIES + "may": Policy(name="may", text=text)})
-    assert {admit(each, token)[0] for each in granting for token in short} == {200}
+    assert {admit(each, token, b"DER")[0] for each in granting for token in short} == {200}
     here.write({records.POLICIES + "may": None})
 
 

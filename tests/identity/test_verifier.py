@@ -176,8 +176,11 @@ def test_a_certificate_bound_token_requires_its_certificate(installation: Instal
     thumbprint = encoded(hashlib.sha256(b"certificate").digest())
     token = installation.token(cnf={"x5t#S256": thumbprint})
     assert jwt.decode(token, options={"verify_signature": False})["cnf"] == {"x5t#S256": thumbprint}
-    for shown in (b"certificate", None):
-        assert installation.verifier.identify(token, shown).name == "ann"
+    assert installation.verifier.identify(token, b"certificate").name == "ann"
+    assert installation.verifier.identify(token, certified_name="ann").name == "ann"
+    for name in ("", "bob"):
+        with pytest.raises(TokenRefused, match="this service requests none"):
+            installation.verifier.identify(token, certified_name=name)
     for shown, why in ((b"another", "another certificate was presented"), (b"", "no certificate was presented")):
         with pytest.raises(TokenRefused, match=why):
             installation.verifier.identify(token, shown)
@@ -197,7 +200,7 @@ def test_a_stale_cache_accepts_no_api_token(installation: Installation) -> None:
 
 def test_a_certificate_bound_token_is_temporary_and_gets_no_grace_period(installation: Installation) -> None:
     bound, expired_s = {"x5t#S256": "thumbprint"}, int(NOW_S) - 1
-    assert installation.verifier.identify(installation.token(cnf=bound)).temporary
+    assert installation.verifier.identify(installation.token(cnf=bound), certified_name="ann").temporary
     assert installation.verifier.identify(installation.token(exp=expired_s), grace_s=60)
     with pytest.raises(TokenRefused, match="expired"):
         installation.verifier.identify(installation.token(exp=expired_s, cnf=bound), grace_s=60)

@@ -77,8 +77,13 @@ def check_confirmation(claims: Claims, certificate: bytes | None) -> None:
 
     ``certificate`` is empty if the client presented none, and None if this server cannot see client certificates.
     """
-    if claims.cnf is None or certificate is None or (certificate and confirm(certificate) == claims.cnf):
+    if claims.cnf is None or (certificate and confirm(certificate) == claims.cnf):
         return
+    if certificate is None:
+        raise TokenRefused(
+            "the token is bound to a certificate, but this service requests none",
+            hint="start the service with --client-ca, or use an API token: plasma token create",
+        )
     what = "another certificate" if certificate else "no certificate"
     raise TokenRefused(
         f"the token is bound to the certificate it was issued for, but {what} was presented",

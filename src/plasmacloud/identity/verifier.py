@@ -126,12 +126,15 @@ class Verifier:
         """The seconds since the identity service was last available to renew tokens."""
         return max(self._now() - self.directory.served_s, 0.0)
 
-    def identify(self, token: str, certificate: bytes | None = None, *, grace_s: float = 0.0) -> Caller:
+    def identify(
+        self, token: str, certificate: bytes | None = None, *, grace_s: float = 0.0, certified_name: str = ""
+    ) -> Caller:
         """Authenticate a token and return its caller. Raises `TokenRefused` and `Stale`.
 
         ``certificate`` is the connection's DER client certificate. It is empty if the client presented none, and None
         if this server does not request or cannot see client certificates. The access token of a login is accepted for
-        ``grace_s`` after its expiry.
+        ``grace_s`` after its expiry. A server that knows only the name in a verified certificate passes that as
+        ``certified_name``, which suffices for that user's bound tokens.
         """
         self.check_fresh()
         if token.startswith(secret_tokens.API):
@@ -143,7 +146,8 @@ class Verifier:
         if grace_s and claims.cnf is None:
             renewable_s = min(renewable_s, now_s - grace_s)
         check_claims(claims, issuer=directory.issuer, now_s=now_s, renewable_s=renewable_s, latest_s=latest_s)
-        check_confirmation(claims, certificate)
+        if not certified_name or certified_name != claims.sub:
+            check_confirmation(claims, certificate)
         user = _check_enabled(directory.users.get(claims.sub))
         if user.epoch != claims.epoch:
             raise TokenRefused("the token has been revoked")

@@ -91,11 +91,9 @@ class IamTokens:
         issued for a certificate is valid only with a certificate of the same name.
         """
         try:
-            caller = self._verifier.identify(token)
+            caller = self._verifier.identify(token, certified_name=client_name or "")
         except (TokenRefused, Stale):
             return None
         if caller.session and self._records.has_ended(caller.session):
-            return None
-        if caller.certified and client_name not in (None, caller.name):
             return None
         return store_user(caller.name, self._verifier.directory.groups_of(caller.name), users)

@@ -86,8 +86,8 @@ def show(settings: Settings) -> None:
 def workload(settings: Settings, server: str, ca: Path | None, cert: Path, key: Path) -> None:
     """Exchange a machine's certificate for an access token, valid for ten minutes.
 
-    The certificate's common name is the service account. Services that see client certificates accept the token only
-    together with this certificate.
+    The certificate's common name is the service account. Services accept the token only together with this
+    certificate, so they must request client certificates.
     """
     request = {"grant_type": "client_credentials"}
     asking = ask(
