@@ -47,6 +47,15 @@ def test_a_proxmox_guest_has_its_current_settings_and_not_those_of_a_snapshot():
     assert "secret" not in str(losses)
 
 
+def test_a_nic_that_loses_its_firewall_has_a_link_only_on_request():
+    source = parse_proxmox(PROXMOX + "net2: virtio=BC:24:11:00:00:20,bridge=vmbr1,firewall=1\n")
+    vm, _, _, losses = plan(source, networks={"vmbr1": NicTarget("bridge:br1")})
+    assert (vm.disconnected_nics, vm.nics["nic1"].mac.upper()) == (("nic1",), "BC:24:11:00:00:20")
+    assert any("plasma vm nic connect db-example nic1" in loss for loss in losses)
+    vm, _, _, losses = plan(source, networks={"net2": NicTarget("bridge:br1")})
+    assert (vm.disconnected_nics, "net2: the rules of the Proxmox firewall" in losses) == (None, True)
+
+
 def test_passed_through_devices_are_mapped_to_names():
     source = parse_proxmox(PROXMOX + "hostpci0: mapping=l4\nhostpci1: 02:00\nusb0: host=0529:0001\n")
     vm, _, _, losses = plan(source, host_devices={"usb0": "dongle", "hostpci0": "l4"})

@@ -45,6 +45,7 @@ class SourceNic:
     mac: str = ""
     vlan: int = 0
     connected: bool = True
+    filtered: bool = False  # the source's firewall may protect it, with rules that are not imported
     linux_name: str = ""  # the name that systemd derives from its PCI slot, if that is known
     default_target: str = ""  # the network to use if the user maps none
 

@@ -80,6 +80,7 @@ def plan_import(source: SourceVm, name: str, sizes: Mapping[str, int], choices: 
     losses = list(source.losses)
     root, *further_disks = disks = _plan_disks(source, sizes, choices, losses)
     nics = _plan_nics(source, choices, losses)
+    disconnected = _plan_links(nics, name, choices, losses)
     first = nics[0].nic if nics else WantedNic(network="none")
     if not source.memory_mib:
         losses.append("the memory size, which the source does not state")
@@ -113,6 +114,7 @@ def plan_import(source: SourceVm, name: str, sizes: Mapping[str, int], choices: 
         vlan=first.vlan,
         nic_model=first.model,
         nics={f"nic{slot}": planned.nic for slot, planned in enumerate(nics) if slot},
+        disconnected_nics=disconnected or None,
         nic_names=tuple(name or "auto" for name in names) if any(names) else (),
         host_devices=_plan_host_devices(source, choices.host_devices, losses) or None,
     )
@@ -187,6 +189,19 @@ def _plan_nics(source: SourceVm, choices: Choices, losses: list[str]) -> list[Pl
         example = " ".join(f"--network {f'{name}=bridge:br0'!r}" for name in unmapped)
         raise ConfigError(f"choose a network for {', '.join(map(repr, unmapped))}", hint=f"for example: {example}")
     return nics
+
+
+def _plan_links(nics: Sequence[PlannedNic], vm: str, choices: Choices, losses: list[str]) -> tuple[str, ...]:
+    """Return the NICs that get no link, because they lose a firewall and the user has not mapped them by name."""
+    disconnected = []
+    for slot, (source, _, _) in enumerate(nics):
+        if source.filtered:
+            loss = f"{source.key}: the rules of the Proxmox firewall"
+            if source.key not in choices.networks:
+                disconnected.append(f"nic{slot}")
+                loss += f", so it has no link until you run `plasma vm nic connect {vm} nic{slot}`"
+            losses.append(loss)
+    return tuple(disconnected)
 
 
 def _plan_nic(nic: SourceNic, target: NicTarget, source: SourceVm, choices: Choices, losses: list[str]) -> WantedNic:

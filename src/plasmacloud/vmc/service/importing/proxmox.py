@@ -168,10 +168,9 @@ def _read_nic(key: str, value: str, vm: SourceVm, *, is_q35: bool) -> None:
         mac=parse_mac(options.pop(model, "") or options.pop("macaddr", ""), key),
         vlan=parse_number(options.pop("tag", "0"), f"the VLAN tag of {key}"),
         connected=not _is_on(options.pop("link_down", "")),
+        filtered=_is_on(options.pop("firewall", "")),
         linux_name=f"{prefix}{_FIRST_NIC_SLOT + number}" if number < _NICS_ON_FIRST_BUS else "",
         default_target=f"bridge:{bridge}" if bridge else "user",
     )
     vm.nics.append(nic)
-    if _is_on(options.pop("firewall", "")):
-        vm.losses.append(f"{key}: the rules of the Proxmox firewall")
     _note_unused(key, options, vm)
