@@ -7,6 +7,9 @@ of another.
 
 The controller on the database's leader acts first, and also repairs drift. The others step in if a change is still
 pending after a delay.
+
+A silent cluster may be a rehearsal whose routers have production's addresses, so it connects no uplink. One that is
+connected already stays so, because then only the store was restored.
 """
 
 import asyncio
@@ -20,16 +23,18 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, Mirror
 from plasmacloud.common.network_model.records import DATABASES, TOPOLOGY
 from plasmacloud.common.network_model.state import WANTED, NetworkState
+from plasmacloud.control.silence import is_silent
 from plasmacloud.prismnet.jsonrpc import JsonRpc, PreconditionFailed, as_map, select
-from plasmacloud.prismnet.northbound import OPTIONS, desired_rows
+from plasmacloud.prismnet.northbound import OPTIONS, desired_rows, uplink_cables, without_ports
 from plasmacloud.prismnet.raft_status import RaftStatus
-from plasmacloud.prismnet.rows import TABLES, operations
+from plasmacloud.prismnet.rows import TABLES, Ref, Rows, operations
 
 EPOCH: Final = "plasma:epoch"
 _NB: Final = DATABASES["nb"]
 _TURN_S: Final = 0.05
 _STEP_IN_S: Final = 0.3
 _DRIFT_EVERY_S: Final = 1.0
+_SILENCE_EVERY_S: Final = 2.0
 _TIMEOUT_S: Final = 20.0
 
 log = get_logger("network")
@@ -46,9 +51,15 @@ class Northbound:
         written = as_map(self._global["external_ids"]).get(EPOCH, "")
         self.epoch = int(written) if written.isdecimal() else 0
 
-    def transaction(self, state: NetworkState, epoch: int) -> list[dict[str, Any]]:
+    def missing_cables(self, rows: Rows) -> set[Ref]:
+        """Return the ports among ``rows`` that would connect a further uplink."""
+        return uplink_cables(rows) - {
+            Ref("Logical_Switch_Port", it["name"]) for it in self._found["Logical_Switch_Port"]
+        }
+
+    def transaction(self, state: NetworkState, rows: Rows, epoch: int) -> list[dict[str, Any]]:
         """Return the fenced operations that bring the database up to date, or [] if it already is."""
-        changes = operations(desired_rows(state), self._found)
+        changes = operations(rows, self._found)
         options, ids = as_map(self._global["options"]), self._global["external_ids"]
         if not changes and state.revision <= self.epoch <= epoch and OPTIONS.items() <= options.items():
             return []
@@ -79,6 +90,7 @@ class Controller:
         self._client = client
         self._database = database
         self._status = status
+        self._withholds_uplinks = False
 
     async def run(self) -> None:
         """Reconcile for as long as the database has a leader. After a `PlasmaError`, call it again."""
@@ -89,7 +101,8 @@ class Controller:
             index, looked_s = "", 0.0
             while (status := self._status()).leader:
                 drifted = status.leads and status.log != index and time.monotonic() > looked_s + _DRIFT_EVERY_S
-                if mirror.view is not done or drifted:
+                may_resume = self._withholds_uplinks and time.monotonic() > looked_s + _SILENCE_EVERY_S
+                if mirror.view is not done or drifted or may_resume:
                     if not status.leads:
                         await asyncio.sleep(_STEP_IN_S)
                     view = mirror.view
@@ -107,7 +120,12 @@ class Controller:
             if not await mirror.reached(newest, _DRIFT_EVERY_S):
                 return False
         epoch, state = mirror.revision, NetworkState(mirror.view)
-        if transaction := await asyncio.to_thread(found.transaction, state, epoch):
+        rows = await asyncio.to_thread(desired_rows, state)
+        cables = found.missing_cables(rows)
+        self._withholds_uplinks = bool(cables) and await is_silent(self._client)
+        if self._withholds_uplinks:
+            rows = without_ports(rows, cables)
+        if transaction := await asyncio.to_thread(found.transaction, state, rows, epoch):
             await self._database.transact(_NB, *transaction, timeout=_TIMEOUT_S)
             tables = sorted({each["table"] for each in transaction} - {"NB_Global"})
             what = "applied a change" if state.revision > found.epoch else "repaired drift or applied a deletion"

@@ -57,6 +57,20 @@ def _add_project(builder: "_Builder", state: NetworkState) -> None:
         builder.balancer(name, balancer)
 
 
+def uplink_cables(rows: Rows) -> set[Ref]:
+    """Return the ports that join OVN to physical networks."""
+    return {ref for ref, row in rows.items() if row.get("type") == "localnet"}
+
+
+def without_ports(rows: Rows, ports: set[Ref]) -> Rows:
+    """Return the rows without some switch ports."""
+    return {
+        ref: row | {"ports": [it for it in row["ports"] if it not in ports]} if ref.table == "Logical_Switch" else row
+        for ref, row in rows.items()
+        if ref not in ports
+    }
+
+
 def uplink_port(router: str) -> str:
     """Return the name of a router's external port."""
     return f"{router}.uplink.port"

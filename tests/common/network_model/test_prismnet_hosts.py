@@ -269,7 +269,7 @@ def test_a_stale_controller_transaction_is_refused(cloud):
             seen = await read_northbound(database)
             await asyncio.to_thread(cloud.enter, "group create meanwhile")
             await database.transact(
-                "OVN_Northbound", *seen.transaction(NetworkState({}, Topology()), seen.epoch), timeout=DEADLINE_S
+                "OVN_Northbound", *seen.transaction(NetworkState({}, Topology()), {}, seen.epoch), timeout=DEADLINE_S
             )
         finally:
             database.close()

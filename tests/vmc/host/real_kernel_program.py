@@ -36,6 +36,7 @@ from plasmacloud.prismnet.config import SCHEMAS, HostConfig, environment
 from plasmacloud.prismnet.conntrack import open_connections
 from plasmacloud.prismnet.controller import read_northbound
 from plasmacloud.prismnet.jsonrpc import JsonRpc, OvnError
+from plasmacloud.prismnet.northbound import desired_rows
 from plasmacloud.prismnet.port_zones import PortZones
 from plasmacloud.prismnet.preflight import kernel_has_switch
 from plasmacloud.prismnet.probe_sockets import ArpSocket, PingSocket
@@ -133,7 +134,8 @@ async def start_central():
     stored[f"{records.MOVING}{CLIENT}/h2"] = ""
     view = {key: KeyValue(key.encode(), msgspec.json.encode(it), EPOCH, EPOCH, 1, 0) for key, it in stored.items()}
     database = JsonRpc(CENTRAL / "nb.sock")
-    transaction = (await read_northbound(database)).transaction(NetworkState(view), EPOCH)
+    state = NetworkState(view)
+    transaction = (await read_northbound(database)).transaction(state, desired_rows(state), EPOCH)
     await database.transact("OVN_Northbound", *transaction, timeout=STEP_S)
 
 

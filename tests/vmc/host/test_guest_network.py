@@ -175,7 +175,8 @@ def test_a_host_forwards_connections_to_its_guests(world: World) -> None:
         connect(url, proxy=None)
 
 
-def test_a_guest_that_boots_in_a_silent_cluster_gets_its_link_when_that_is_resumed(world: World) -> None:
+@pytest.mark.parametrize("hardware", [2, NEWEST])
+def test_a_guest_that_boots_in_a_silent_cluster_gets_its_link_when_that_is_resumed(world: World, hardware: int) -> None:
     def has_link() -> bool:
         """Read the status field of the NIC's legacy registers, as a driver would."""
         (nic,) = (it for bus in world.ask_qemu("query-pci") for it in bus["devices"] if it["qdev_id"] == "nic0")
@@ -183,7 +184,7 @@ def test_a_guest_that_boots_in_a_silent_cluster_gets_its_link_when_that_is_resum
         return bool(int(world.ask_qemu("human-monitor-command", **{"command-line": f"i/b {port}"}).split()[-1], 16) & 1)
 
     world.client.put(SILENT, "")
-    world.launch(network="user", hardware=NEWEST)
+    world.launch(network="user", hardware=hardware)
     assert world.wait_until(RunState.RUNNING).plugged.silenced
     world.wait_for_ticks()
     assert not has_link(), "before the agent's first hot-plug pass"

@@ -2,16 +2,20 @@
 
 import asyncio
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.vmc.host.agent.guest_launcher import GuestLauncher
 from plasmacloud.vmc.host.passthrough import sysfs
 from plasmacloud.vmc.host.passthrough.assignment import DeviceBusy, HostDevices
 from plasmacloud.vmc.host.passthrough.qemu_devices import passthrough_options
 from plasmacloud.vmc.host.passthrough.sysfs import Sysfs, UnusableDevice
+from plasmacloud.vmc.host.qemu.command_line import UnusableSpecError
 from plasmacloud.vmc.model.devices import Devices
 from plasmacloud.vmc.model.host_devices import parse_devices
+from plasmacloud.vmc.model.records import VmSpec
 from support.cli import Cli
 
 FIRST, SECOND, DONGLE = parse_devices(
@@ -126,6 +130,20 @@ def test_a_replugged_usb_device_is_found_by_its_serial_number(tree: Tree) -> Non
     assert devices.usb_files([FIRST, DONGLE]) == {1: None}
     tree.usb("1-2", "A1", 5)
     assert (devices.check(), devices.usb_files([DONGLE])) == ([], {0: tree.root / "dev/bus/usb/001/005"})
+
+
+def test_a_guest_with_a_passed_through_nic_does_not_start_in_a_silent_cluster(tree: Tree, monkeypatch) -> None:
+    sysfs = Sysfs(tree.root)
+    assert not sysfs.locate(FIRST).is_network
+    (tree.root / "sys/bus/pci/devices" / sysfs.locate(FIRST).functions[0] / "class").write_text("0x020000\n")
+    spec = VmSpec(name="gw", uuid="0" * 32, image="x", devices=Devices(host_devices=(FIRST.name,)))
+    monkeypatch.setattr(GuestLauncher, "_create_console_log", AsyncMock())
+    monkeypatch.setattr(GuestLauncher, "_startable", AsyncMock(return_value=spec.devices))
+    monkeypatch.setattr("plasmacloud.vmc.host.agent.guest_launcher.as_started", lambda spec, _: spec)
+    silence = Mock(check=AsyncMock(return_value=True))
+    launcher = GuestLauncher(*[Mock()] * 9, HostDevices([FIRST], sysfs=sysfs), silence)
+    with pytest.raises(UnusableSpecError, match="plasma backup resume"):
+        asyncio.run(launcher.boot(spec, Mock(), Mock(), 1))
 
 
 def test_storage_controllers_and_large_bars_are_recognised(tree: Tree) -> None:

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from plasmacloud.base.errors import reported_as
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client
+from plasmacloud.control.silence import RESUME_COMMAND
 from plasmacloud.vmc.host import protocol
 from plasmacloud.vmc.host.agent import console_log
 from plasmacloud.vmc.host.agent.bridge_nics import create_tap, migrated_tap_features, tap_features
@@ -32,7 +33,6 @@ from plasmacloud.vmc.host.qemu.nic_slots import write_slot_table
 from plasmacloud.vmc.host.qemu.seed_disk import prepare_seed
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.devices import Devices, Plugged
-from plasmacloud.vmc.model.hardware import has_hot_plug
 from plasmacloud.vmc.model.records import COPIES, Owner, Report, VmSpec
 from plasmacloud.vmc.model.running_settings import as_started, boot_settings
 from plasmacloud.vmc.model.storage_records import ROOT, Copies, Export
@@ -72,8 +72,10 @@ class GuestLauncher:
             return False
         spec, run = replace(spec, devices=devices), Run(spec.name, spec.uuid, owner.generation)
         credentials, socket = self._tls.for_disk(run, export), self._tls.local_socket(run, export)
-        silenced = has_hot_plug(spec.hardware) and bool(outside_nics(spec)) and await self._silence.check()
+        silenced = bool(outside_nics(spec)) and await self._silence.check()
         async with self._host_devices.acquire(devices.host_devices, spec.project) as located:
+            if any(each.is_network for each in located) and await self._silence.check():
+                raise UnusableSpecError(f"its passed-through NIC cannot be disconnected; run `{RESUME_COMMAND}` first")
             groups = [file for each in located if each.functions for file in each.files]
             taps = tap_features(spec, self._accelerator)
             board = choose_board(spec, host_processors(self._accelerator), has_vfio=bool(groups))

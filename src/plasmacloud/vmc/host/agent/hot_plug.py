@@ -101,7 +101,8 @@ class HotPlug:
     def is_due(self, guest: GuestView, spec: VmSpec, owner: Owner, export: Export, *, is_silent: bool = False) -> bool:
         """Return whether `apply` has work for the guest now."""
         if not has_hot_plug(spec.hardware) or not has_hot_plug(running_hardware(guest)):
-            return False
+            self._attempts.pop(guest.vm, None)
+            return not is_silent and self._plugged.of(guest).silenced
         if not export.name or export.moving or export.generation != guest.generation:
             return False
         plugged = self._plugged.of(guest)
@@ -123,9 +124,19 @@ class HotPlug:
         if attempt := self._attempts.get(vm):
             attempt.again_s = 0.0
 
+    async def _end_silence(self, guest: GuestView) -> None:
+        """Connect the NICs of a guest whose hardware version allows no other change."""
+        devices = self._plugged.of(guest).devices
+        async with connect(self._monitor_path(guest)) as monitor:
+            for name in sorted({"nic0", *(nic.name for nic in devices.nics)} - {*devices.disconnected_nics}):
+                await monitor.execute("set_link", {"name": name, "up": True})
+        self._plugged.update(guest, silenced=False)
+
     async def apply(self, guest: GuestView, export: Export) -> None:
         """Make one pass, after `is_due`. Raises `MonitorError` if QEMU cannot be reached, or `NoCertificate`."""
-        attempt = self._attempts[guest.vm]
+        if (attempt := self._attempts.get(guest.vm)) is None:
+            await self._end_silence(guest)
+            return
         again_s = attempt.again_s = time.monotonic() + _AGAIN_S
         async with connect(self._monitor_path(guest)) as monitor:
             connector = await self._connectors.open(monitor, guest, export)

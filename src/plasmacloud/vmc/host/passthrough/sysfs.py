@@ -19,6 +19,7 @@ _VFIO: Final = "vfio-pci"
 _BRIDGE_CLASS: Final = "0x0604"
 _STORAGE_CLASSES: Final = ("0x01", "0x0c04")
 """Mass storage and Fibre Channel."""
+_NETWORK_CLASS: Final = "0x02"
 _USB_CONTROLLER_CLASS: Final = "0x0c03"
 """Drives can be plugged into it. The USB-C function of a graphics card does not count."""
 _USB_STORAGE, _USB_HUB = "08", "09"
@@ -39,6 +40,7 @@ class Located(NamedTuple):
     is_storage: bool = False
     functions: tuple[str, ...] = ()
     bar_bytes: int = 0  # the size of its 64-bit BARs
+    is_network: bool = False
 
 
 class Sysfs:
@@ -113,6 +115,7 @@ class Sysfs:
             files=tuple(self._root / "dev/vfio" / group.name for group in groups),
             is_storage=classes[0].startswith(_USB_CONTROLLER_CLASS)
             or any(it.startswith(_STORAGE_CLASSES) for it in classes),
+            is_network=any(it.startswith(_NETWORK_CLASS) for it in classes),
             functions=functions,
             bar_bytes=sum(last + 1 - first for first, last, flags in bars if flags & _IORESOURCE_MEM_64),
         )
