@@ -131,7 +131,7 @@ def state():
 
 vms, tap, states = pathlib.Path(sys.argv[1]), "plasma-0b4ba9f0", []
 iproute("ip", "link", "add", "br0", "type", "bridge")
-create_nic_tap(vms, "web", "0b4ba9f0", Nic(slot=0, network="bridge:br0"), TapMode(queues=2))
+create_nic_tap(vms, "web", "0b4ba9f0", Nic(slot=0, network="bridge:br0"), TapMode(queues=2), drops_tags=False)
 for limit_mbit in (8, 16, 0, 0, 8):
     limit_tap(tap, limit_mbit)
     states.append(state())
@@ -145,6 +145,49 @@ def test_the_limit_of_a_tap_is_changed_lifted_and_removed_with_it(tmp_path):
     argv = ["unshare", "--map-root-user", "--net", sys.executable, "-c", LIMIT_A_TAP, tmp_path]
     one, two, none = [[1_000_000] * 2, 1], [[2_000_000] * 2, 1], [[], 0]
     assert json.loads(subprocess.check_output(argv, timeout=DEADLINE_S)) == [[one, two, none, none, one], False]
+
+
+SEND_TAGGED_FRAMES = """
+import json, os, pathlib, select, sys
+from plasmacloud.vmc.host.agent.bridge_nics import create_tap, tap_features
+from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.network.bridges import iproute, open_tap
+from plasmacloud.vmc.network.tap_limits import limit_tap
+
+def passes(sender, receiver, tag):
+    for header, payload in ((tag, b"probe"), ("", b"last")):
+        os.write(sender, bytes.fromhex(f"ffffffffffff 020000000001 {header} 88b6") + payload.ljust(60))
+    frames = b""
+    while b"last" not in frames and select.select([receiver], [], [], 30)[0]:
+        frames += os.read(receiver, 2000)
+    assert b"last" in frames, "an untagged frame was lost"
+    return b"probe" in frames
+
+def attach(name, uuid):
+    spec = VmSpec(name=name, uuid=uuid * 32, image="x", segment="bridge:br0")
+    create_tap(pathlib.Path(sys.argv[1]), spec, tap_features(spec, "tcg"))
+    return open_tap(f"plasma-{uuid * 8}")
+
+os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])  # One CPU keeps the frames in order.
+iproute("ip", "link", "add", "br0", "up", "type", "bridge")
+trunk, tenant, seen = attach("gw", "a"), attach("web@shop", "b"), []
+while iproute("bridge", "link").count("forwarding") < 2:
+    pass
+for limit_mbit in (0, 8, 0):
+    limit_tap("plasma-bbbbbbbb", limit_mbit)
+    seen += [passes(*ends, tag) for ends in ((tenant, trunk), (trunk, tenant)) for tag in ("8100 0078", "88a8 0078")]
+os.close(tenant)
+other = attach("other", "b")
+while iproute("bridge", "link").count("forwarding") < 2:
+    pass
+print(json.dumps([any(seen), passes(other, trunk, "8100 0078")]))
+"""
+
+
+def test_only_guests_of_the_default_project_exchange_tagged_frames_whatever_their_limit(tmp_path):
+    require_namespaces()
+    argv = ["unshare", "--map-root-user", "--net", sys.executable, "-c", SEND_TAGGED_FRAMES, tmp_path]
+    assert json.loads(subprocess.check_output(argv, timeout=DEADLINE_S)) == [False, True]
 
 
 def test_guests_that_start_together_all_get_their_weights_although_systemd_fails_once(tmp_path, monkeypatch):

@@ -5,6 +5,7 @@ sends is therefore redirected through an IFB interface. That interface is create
 a TAP interface that may have a limit.
 """
 
+import re
 import zlib
 from typing import Final
 
@@ -13,6 +14,7 @@ from plasmacloud.common.network_model.nics import burst_bytes
 from plasmacloud.vmc.network.bridges import iproute
 
 _LONGEST_DELAY: Final = "50ms"
+_AFTER_TAG_FILTER: Final = "2"
 
 
 def ifb_name(tap: str) -> str:
@@ -28,10 +30,10 @@ def limit_tap(tap: str, limit_mbit: int) -> None:
     ifb = ifb_name(tap)
     if not limit_mbit:
         if may_be_limited(tap):
-            for queue in ("clsact", "root"):
-                shown = iproute("tc", "qdisc", "show", "dev", tap)
-                if ("qdisc tbf " if queue == "root" else "qdisc clsact ") in shown:
-                    iproute("tc", "qdisc", "delete", "dev", tap, queue)
+            for priority in _redirections(tap):
+                iproute("tc", "filter", "delete", "dev", tap, "ingress", "pref", priority)
+            if "qdisc tbf " in iproute("tc", "qdisc", "show", "dev", tap):
+                iproute("tc", "qdisc", "delete", "dev", tap, "root")
             remove_ifb(tap)
         return
     if not may_be_limited(tap):
@@ -41,9 +43,15 @@ def limit_tap(tap: str, limit_mbit: int) -> None:
     for interface in (ifb, tap):
         iproute("tc", "qdisc", "replace", "dev", interface, "root", "handle", "1:", "tbf", *bucket)
     iproute("tc", "qdisc", "replace", "dev", tap, "clsact")
-    position = ("dev", tap, "ingress", "protocol", "all", "pref", "1", "handle", "800::800")
+    priority = min(_redirections(tap), default=_AFTER_TAG_FILTER)
+    position = ("dev", tap, "ingress", "protocol", "all", "pref", priority, "handle", "800::800")
     redirect = ("u32", "match", "u32", "0", "0", "action", "mirred", "egress", "redirect", "dev", ifb)
     iproute("tc", "filter", "replace", *position, *redirect)
+
+
+def _redirections(tap: str) -> set[str]:
+    """Return the priorities of the filters that redirect an interface's frames."""
+    return set(re.findall(r"pref (\d+) u32", iproute("tc", "filter", "show", "dev", tap, "ingress")))
 
 
 def remove_ifb(tap: str) -> None:

@@ -9,8 +9,11 @@ import re
 from collections.abc import Collection
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.common.network_model.nics import is_on_ovn
+from plasmacloud.identity.records import DEFAULT_PROJECT
 from plasmacloud.vmc.host.data_dir import file_stem
 from plasmacloud.vmc.host.qemu.nic_options import TapMode, tap_mode
 from plasmacloud.vmc.model.devices import Nic, TapFeatures
@@ -18,6 +21,7 @@ from plasmacloud.vmc.model.hardware import FIRST_FOR_SERVERS
 from plasmacloud.vmc.model.network_names import bridge_of, nics_of, tap_name
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.network.bridges import add_tap, add_vlan_tap, has_kernel_datapath, remove_tap
+from plasmacloud.vmc.network.tag_filter import drop_tagged_frames
 from plasmacloud.vmc.network.tap_limits import remove_ifb
 from plasmacloud.vmc.sandbox import open_vhost
 
@@ -26,10 +30,11 @@ _SLOT = re.compile(r"\.nic\d$")
 
 def tap_features(spec: VmSpec, accelerator: str) -> TapFeatures:
     """Return what this host offers to the NICs of a guest that boots on it."""
+    drops_tags = spec.project != DEFAULT_PROJECT  # Other projects are granted each VLAN separately.
     if spec.hardware < FIRST_FOR_SERVERS:
-        return TapFeatures()
+        return TapFeatures(drops_tags=drops_tags)
     ovn_offloads = is_on_ovn(spec.segment) and has_kernel_datapath()
-    return TapFeatures(vhost=accelerator == "kvm" and _has_vhost(), ovn_offloads=ovn_offloads)
+    return TapFeatures(vhost=accelerator == "kvm" and _has_vhost(), ovn_offloads=ovn_offloads, drops_tags=drops_tags)
 
 
 def migrated_tap_features(source: TapFeatures) -> TapFeatures:
@@ -39,7 +44,7 @@ def migrated_tap_features(source: TapFeatures) -> TapFeatures:
     """
     if source.ovn_offloads and not has_kernel_datapath():
         raise ConfigError("the guest's NIC uses offloads, which need OVN's kernel datapath on this host too")
-    return TapFeatures(vhost=source.vhost and _has_vhost(), ovn_offloads=source.ovn_offloads)
+    return replace(source, vhost=source.vhost and _has_vhost())
 
 
 def _has_vhost() -> bool:
@@ -53,10 +58,11 @@ def _has_vhost() -> bool:
 def create_tap(vms: Path, spec: VmSpec, features: TapFeatures) -> None:
     """Create the TAP interfaces of all the VM's NICs. ``vms`` holds the markers. Raises `ConfigError`."""
     for nic in nics_of(spec):
-        create_nic_tap(vms, spec.name, spec.uuid, nic, tap_mode(nic, spec.hardware, spec.cpus, features))
+        mode = tap_mode(nic, spec.hardware, spec.cpus, features)
+        create_nic_tap(vms, spec.name, spec.uuid, nic, mode, drops_tags=features.drops_tags)
 
 
-def create_nic_tap(vms: Path, vm: str, uuid: str, nic: Nic, mode: TapMode) -> None:
+def create_nic_tap(vms: Path, vm: str, uuid: str, nic: Nic, mode: TapMode, *, drops_tags: bool) -> None:
     """Create a NIC's TAP interface if it is on a bridge or OVN. Raises `ConfigError`."""
     if bridge_of(nic.network) or is_on_ovn(nic.network):
         tap = tap_name(uuid, nic.network, nic.slot)
@@ -67,6 +73,8 @@ def create_nic_tap(vms: Path, vm: str, uuid: str, nic: Nic, mode: TapMode) -> No
             add_vlan_tap(tap, bridge_of(nic.network), nic.vlan, multiqueue=mode.queues > 1)
         else:
             add_tap(tap, bridge_of(nic.network), multiqueue=mode.queues > 1)
+            if drops_tags and bridge_of(nic.network):
+                drop_tagged_frames(tap)
 
 
 def remove_nic_tap(vms: Path, vm: str, uuid: str, slot: int) -> None:
