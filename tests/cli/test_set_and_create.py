@@ -109,12 +109,12 @@ KINDS = [  # Each may use the earlier ones.
         *("--host h1|h2 --address 10.0.0.8|10.0.0.9", "--network --member"),
     ),
     network(
-        *("group", "security-groups", "ssh", "", "--allow any"),
+        *("group", "security-groups", "ssh", "--member x --member y", "--allow any"),
         "--member a|b --allow tcp/22|icmp --allow-out udp/53|tcp/53",
     ),
     network(
-        *("floating", "floating-addresses", "www", "--address 192.0.2.20 --to a", "--address 192.0.2.22 --to c"),
-        "--address 192.0.2.20|192.0.2.21 --to a|b",
+        *("floating", "floating-addresses", "www", "--address 192.0.2.20 --to x", "--address 192.0.2.22 --to c"),
+        "--address 192.0.2.20|192.0.2.21 --to x|y",
     ),
     network(
         *("balancer", "load-balancers", "front", "--address 192.0.2.30 --port 1", "--address 192.0.2.32 --port 2"),

@@ -10,7 +10,9 @@ from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.client import Client
 from plasmacloud.common.network_model import records
 from plasmacloud.common.network_model.changes import change
-from plasmacloud.common.network_model.topology import Network
+from plasmacloud.common.network_model.errors import NetworkError
+from plasmacloud.common.network_model.exposure import check_exposure
+from plasmacloud.common.network_model.topology import FloatingAddress, Network, Port, Topology
 from plasmacloud.vmc.host.qemu.seed_disk import prepare_seed
 from plasmacloud.vmc.model import records as of_vms
 from plasmacloud.vmc.model.network_names import ip_address
@@ -108,6 +110,8 @@ def test_networks_read_the_records_that_vms_write():
         ("group set web --remove-allow tcp/80", "current values: tcp/22, tcp/443"),
         ("floating create two --address 192.0.2.10 --to x", "for both the router gw and"),
         ("floating create two --address 192.0.2.21 --to web1", "two floating addresses"),
+        ("floating create two --address 192.0.2.21 --to web2", "would open every port of web2"),
+        ("group set web --remove-member web1", "would open every port of web1"),
         ("balancer create two --address 10.0.0.2 --port 80", "for both the VM web1 and"),
         ("port create web1 --network lan --host h1", "is the name of a VM"),
         ("port create two --network lan --host h1,h2", "is not a valid host name"),
@@ -266,6 +270,13 @@ def test_networks_are_managed_through_the_http_api(store, tmp_path):
         assert "is not running" in call("GET", "topology/trace?from=web1&to=192.0.2.1&service=icmp")[1][0]["text"]
     finally:
         store.servers.pop("api").stop()
+
+
+def test_an_unfiltered_floating_address_may_stay_but_not_reach_a_further_vm():
+    before = Topology(port={"vip": Port("lan", members=("a",))}, floating={"www": FloatingAddress("192.0.2.20", "vip")})
+    check_exposure(before, before)
+    with pytest.raises(NetworkError, match="every port of b"):
+        check_exposure(before, before.with_one("port", "vip", Port("lan", members=("a", "b"))))
 
 
 @pytest.mark.parametrize(

@@ -103,7 +103,7 @@ def test_associations_made_through_the_ec2_api_end_with_their_instance(cloud, nu
         network=LAN,
         router={"gw": Router(("lan",), f"192.0.2.{220 + number}/24")},
         group={"declared": SecurityGroup(("web",), ("tcp/22",)), "joined": SecurityGroup((), ("tcp/22",))},
-        floating={"www": FloatingAddress(f"192.0.2.{224 + number}", "nobody")},
+        floating={"www": FloatingAddress(f"192.0.2.{224 + number}", unassigned(f"www@{project}"))},
         balancer={"front": LoadBalancer("10.0.0.100", 80, ("web",))},
     )
     if origin == "command":
@@ -303,7 +303,7 @@ def test_recreated_network_resources_inherit_no_id_tag_or_rule(cloud):
     ec2 = cloud.ec2(project)
     resources = {
         "network": LAN,
-        "group": {"web": SecurityGroup()},
+        "group": {"web": SecurityGroup(("web",))},
         "router": {"gw": Router(("lan",), "192.0.2.210/24")},
         "floating": {"web": FloatingAddress("192.0.2.211", "web")},
     }

@@ -20,6 +20,7 @@ from plasmacloud.common.network_model import records
 from plasmacloud.common.network_model.addresses import ATTEMPTS, back_off, unchanged
 from plasmacloud.common.network_model.dual_stack import routed_prefixes
 from plasmacloud.common.network_model.errors import InvalidNetwork, NetworkError, UnknownName
+from plasmacloud.common.network_model.exposure import check_exposure
 from plasmacloud.common.network_model.incarnations import INCARNATIONS, Incarnations, incarnations_in
 from plasmacloud.common.network_model.lockout import lockouts
 from plasmacloud.common.network_model.projects import check_share, check_size, uplink_addresses, with_full_references
@@ -89,6 +90,7 @@ async def change(
         incarnations, recording = await _incarnations(client, state.topology, wanted, projects, on_trial=tried)
         extra = also(incarnations) if callable(also) else also or Txn()
         claims = [await _claim(client, state, wanted, project, actor) for project in projects]
+        check_exposure(state.topology, wanted)
         for part in [*claims, await _withdrawals(client, state.topology, wanted), recording, extra]:
             txn = txn.when(*part.compares).then(*part.success)
         current_notes().details = "; ".join(made.differences)

@@ -83,7 +83,8 @@ async def read_facts(api: Api) -> dict[str, Value]:
     topology = await api.get("/v1/topology")
     facts |= {f"{kind}/{name}": True for kind, resources in topology.items() for name in resources}
     for name, group in topology.get("group", {}).items():
-        facts |= {f"vm/{member}/group/{name}": True for member in group.get("members", ())}
+        members = (it for it in group.get("members", ()) if it not in topology.get("port", {}))
+        facts |= {f"vm/{member}/group/{name}": True for member in members}
     for quota in await api.get("/v1/quotas"):
         if quota["limits"].get("vms"):
             facts[f"project/{quota['project']}/quota"] = quota["limits"]["vms"]

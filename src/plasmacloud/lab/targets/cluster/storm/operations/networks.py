@@ -14,7 +14,7 @@ _EDGE: Final[dict[str, tuple[str, str, dict[str, Any]]]] = {
     "network": ("networks", "edge", {"subnet": "10.20.0.0/24", "backend": "ovn"}),
     "router": ("routers", "gateway", {"networks": ["edge"], "address": "192.0.2.10/24", "via": "192.0.2.1"}),
     "port": ("ports", "box", {"network": "edge", "host": "h1"}),
-    "group": ("security-groups", "empty", {"allow": ["tcp/22"]}),
+    "group": ("security-groups", "boxes", {"members": ["box"], "allow": ["tcp/22"]}),
     "floating": ("floating-addresses", "www", {"address": "192.0.2.20", "to": "box"}),
     "balancer": ("load-balancers", "front", {"address": "192.0.2.30", "port": 443, "members": ["box"]}),
 }
