@@ -1,14 +1,22 @@
 """Look-ups of label names and values, whose work follows the answer and not the number of series."""
 
 import asyncio
+import threading
+import time
 from types import SimpleNamespace
 
 import msgspec
 import pytest
+from aiohttp.test_utils import make_mocked_request
+from memory_flaredb import MemoryStore
 from promql_script import empty_region, write
 
+from plasmacloud.base.address import Address
+from plasmacloud.common.http_api.access import Access
 from plasmacloud.flaredb.api import queries
+from plasmacloud.flaredb.api.gateway import MetricsGateway
 from plasmacloud.flaredb.labels import make_key
+from plasmacloud.flaredb.node.querier import Querier
 from plasmacloud.flaredb.promql.reader import SampleSource
 from plasmacloud.flaredb.promql.rollups import RollupTier
 from plasmacloud.flaredb.promql.syntax import parse_selectors
@@ -16,7 +24,9 @@ from plasmacloud.flaredb.rollup_keys import with_kind
 from plasmacloud.flaredb.storage import series_table
 from plasmacloud.flaredb.storage.commands import DeleteSamples, ExpireSamples, Selection, encode
 from plasmacloud.flaredb.storage.samples import FOREVER
+from support.memory_store import asynchronous
 
+NOW_MS = int(time.time()) * 1000
 ENDED = make_key({"__name__": "m0", "job": "ended", "pod": "p"})
 
 
@@ -35,7 +45,7 @@ def look_up(source, label=None, match=None, start=0, end=FOREVER):
 
     request = SimpleNamespace(
         http=SimpleNamespace(path=f"/api/v1/label/{label}/values"),
-        backend=SimpleNamespace(querier=SimpleNamespace(run=lambda _, work: asyncio.sleep(0, work(source)))),
+        backend=SimpleNamespace(querier=SimpleNamespace(run=lambda _, work, **__: asyncio.sleep(0, work(source)))),
         tenant="t",
         selection=selection,
         limit=lambda: None,
@@ -110,6 +120,51 @@ def test_rollups_and_replicas_show_the_labels_of_their_series():
     source = SampleSource(empty_region().view().select, ["__replica__"], 100, [tier])
     assert look_up(source) == ["__name__", "rollup"]
     assert look_up(source, "rollup") == look_up(source, "__replica__") == ["a", "b"]
+
+
+async def store_with(pods):
+    store = await MemoryStore().create("t", epoch=1)
+    await store.write("t", [(make_key({"__name__": "m", "pod": f"{n:03}"}), NOW_MS, 1.0) for n in range(pods)])
+    return store
+
+
+async def get(store, path):
+    backend = SimpleNamespace(router=store.router, querier=Querier(store.router))
+    gateway = MetricsGateway(backend, Access(Address("127.0.0.1", 1), "secret", None), None, bytes)
+    headers = {"X-Scope-OrgID": "t", "Authorization": "Bearer secret"}
+    response = await gateway.handle(make_mocked_request("GET", f"/api/v1/{path}", headers))
+    return msgspec.json.decode(response.body).get("data", response.status)
+
+
+@pytest.mark.parametrize(("pods", "on_loop"), [(0, True), (200, True), (201, False)])
+@asynchronous
+async def test_only_a_small_answer_is_built_on_the_event_loop(pods, on_loop, monkeypatch):
+    threads, limited = set(), queries._limited
+    monkeypatch.setattr(queries, "_limited", lambda *them: threads.add(threading.get_ident()) or limited(*them))
+    assert await get(await store_with(pods), "label/pod/values?match[]=m") == [f"{n:03}" for n in range(pods)]
+    assert (threads == {threading.get_ident()}) == on_loop
+
+
+@asynchronous
+async def test_a_look_up_follows_a_change_of_the_tenant_that_the_store_had_not_received():
+    store = await store_with(1)
+    assert await get(store, "labels") == ["__name__", "pod"]
+    outdated, read = store.map, threading.Event()
+    await store.change("t", replica_labels=("pod",))
+    store.stale_map, select = outdated, store.select
+
+    async def noted_select(*arguments):
+        found = await select(*arguments)
+        read.set()
+        return found
+
+    async def refresh(_name):
+        assert read.is_set(), "the look-up has waited for ChainFire"
+        store.stale_map = None
+        return True
+
+    store.select, store.router.refresh = noted_select, refresh
+    assert await get(store, "labels") == ["__name__"]
 
 
 def test_a_store_of_the_previous_release_accepts_the_request():

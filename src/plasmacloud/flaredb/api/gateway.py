@@ -65,6 +65,8 @@ _ROUTES: Final[dict[str, tuple[str, Handler]]] = {
     "/api/v1/site": (_READ, sites.site),
     "/api/v1/site/samples": (_READ, sites.samples),
 }
+_LOOK_UPS: Final = (queries.label_names, queries.label_values)
+"""The handlers that take about as long as a read from ChainFire, and that may be repeated."""
 
 
 class MetricsGateway:
@@ -112,12 +114,39 @@ class MetricsGateway:
         await request.add_parameters(http.rel_url.raw_query_string.encode(errors="replace"))
         router = self._backend.router
         tenant = router.links.map.tenants.get(request.tenant)
-        if (reads or tenant is None) and not await router.refresh(request.tenant) and not (tenant and tenant.epoch):
+        is_look_up = answer in _LOOK_UPS and tenant is not None and bool(tenant.epoch)
+        needs_refresh = (reads or tenant is None) and not is_look_up
+        if needs_refresh and not await router.refresh(request.tenant) and not (tenant and tenant.epoch):
             request.warnings.append("ChainFire is unreachable: results may omit recently created regions")
         if reads and tenant is not None and lacks_region(router.links.map, tenant):
             request.warnings.append("results omit a region that is newer than the restored backup: start all stores")
         if reads:
             await request.read_form()
+        return await (self._answer_during_refresh(request, answer) if is_look_up else answer(request))
+
+    async def _answer_during_refresh(self, request: MetricsRequest, answer: Handler) -> web.StreamResponse:
+        """Answer from the cached tenant while ChainFire confirms it. If it was out of date, answer again."""
+        router, warnings = self._backend.router, [*request.warnings]
+        cached, refresh = (
+            router.links.map.tenants.get(request.tenant),
+            asyncio.create_task(router.refresh(request.tenant)),
+        )
+
+        async def was_current() -> bool:
+            await refresh
+            return router.links.map.tenants.get(request.tenant) == cached
+
+        try:
+            response = await answer(request)
+        except MetricsError:
+            if await was_current():
+                raise
+        else:
+            if await was_current():
+                return response
+        finally:
+            refresh.cancel()
+        request.warnings = warnings
         return await answer(request)
 
     def _about_itself(self, http: web.BaseRequest, name: str) -> web.Response:

@@ -169,7 +169,7 @@ async def _of_keys(
         source = source.ignoring(mentioned)
         return make([*dict.fromkeys(logical_keys(source.stored_keys(selection), source.replica_labels))])
 
-    return request.success(await request.backend.querier.run(request.tenant, work))
+    return request.success(await request.backend.querier.run(request.tenant, work, keys_of=selection))
 
 
 async def _with_stats(request: MetricsRequest, work: Callable[[SampleSource], dict[str, Any]]) -> web.Response:

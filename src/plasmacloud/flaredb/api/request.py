@@ -33,6 +33,8 @@ _FORM_BYTES: Final = 1 << 20
 _MAX_PARAMETERS: Final = 10_000
 _INLINE_BYTES: Final = 8 << 10
 """The most text to parse on the event loop, which also runs Raft."""
+_INLINE_SELECTOR_CHARS: Final = 300
+"""The same for selectors without regular expressions, which can be slow to compile however short they are."""
 
 
 class MetricsBackend(NamedTuple):
@@ -137,7 +139,9 @@ class MetricsRequest:
     async def selection(self, most: int, *, keys_only: bool = False) -> Selection:
         """Build a selection from ``match[]``, ``start`` and ``end``. By default it selects everything."""
         selectors, texts = [list[LabelMatcher]()], self.parameters.get("match[]")
-        if texts:
+        if texts and sum(map(len, texts)) <= _INLINE_SELECTOR_CHARS and not any("~" in each for each in texts):
+            selectors = parse_selectors(texts)
+        elif texts:
             selectors = await self.backend.querier.run(self.tenant, lambda _: parse_selectors(texts))
         return Selection(selectors, self.time_ms("start", 0), self.time_ms("end", LAST_MS), most, keys_only)
 

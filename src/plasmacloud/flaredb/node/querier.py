@@ -23,6 +23,8 @@ T = TypeVar("T")
 QUERY_S: Final = 120.0
 _QUICK_S: Final = 0.5
 _WAITING: Final = 250
+_FEW_KEYS: Final = 200
+"""The most series keys to process on the event loop, which also runs Raft."""
 
 
 class Querier:
@@ -39,8 +41,14 @@ class Querier:
         self._threads = ThreadPoolExecutor(_WAITING, "query")
         self._turns = defaultdict[str, asyncio.Lock](asyncio.Lock)
 
-    async def run(self, tenant: str, work: Callable[[SampleSource], T], *, slow: bool = False) -> T:
-        """Run ``work`` on a pool thread, where it may block and read the tenant's samples. May raise `MetricsError`."""
+    async def run(
+        self, tenant: str, work: Callable[[SampleSource], T], *, slow: bool = False, keys_of: Selection | None = None
+    ) -> T:
+        """Run ``work`` on a pool thread, where it may block and read the tenant's samples. May raise `MetricsError`.
+
+        If ``work`` reads only the ``keys_of`` one selection and these are few, it runs on the event loop, because the
+        handovers to a thread would cost more than the work.
+        """
         if not self._accepted.take(tenant):
             raise RegionUnavailable("the store is overloaded: too many queries are already queued")
         try:
@@ -52,6 +60,10 @@ class Querier:
             try:
                 if slow:
                     query.demote()
+                if keys_of is not None and not source.tiers_for(keys_of):
+                    few = await query.few_keys(keys_of)
+                    if few is not None:
+                        return work(source._replace(select=lambda _: few))
                 return await query.loop.run_in_executor(self._threads, query.run, work, source)
             finally:
                 timer.cancel()
@@ -117,6 +129,14 @@ class _Query:
                 return samples
         self.reserve(selection.most)
         return self._read(tenant, selection)
+
+    async def few_keys(self, selection: Selection) -> SeriesSet | None:
+        """Return the keys of a selection, or None if they are many. Call this on the event loop."""
+        with contextlib.suppress(TooManySamples):
+            most = min(selection.most, _FEW_KEYS * SERIES_AS_SAMPLES)
+            found = await self._select(self._tenant, replace(selection, most=most, keys_only=True))
+            return found if len(found.keys) <= _FEW_KEYS else None
+        return None
 
     def _give_back(self, samples: int) -> None:
         self._reserved -= samples

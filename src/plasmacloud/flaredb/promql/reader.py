@@ -53,11 +53,15 @@ class SampleSource(NamedTuple):
     def complete_ms(self) -> int:
         return max(self.floor_ms, self.begins_ms)
 
+    def tiers_for(self, selection: Selection) -> Sequence[RollupTier]:
+        """Return the rollups that may have series of a selection which the tenant lacks."""
+        return self.tiers if selection.start < self.complete_ms else ()
+
     def stored_keys(self, selection: Selection) -> list[bytes]:
         """Return the keys of the selected series, including those that have survived only in rollups."""
         selection = replace(selection, keys_only=True)
         keys = self.select(selection).keys
-        for tier in self.tiers if selection.start < self.complete_ms else ():
+        for tier in self.tiers_for(selection):
             rolled = of_kind(
                 replace(
                     selection, start=selection.start + 1, end=min(selection.end, self.complete_ms - 1) + tier.every_ms

@@ -32,6 +32,8 @@ HISTOGRAM_AS_SAMPLES: Final = 30
 """How many float samples a native histogram counts as towards limits on memory."""
 _GROUPS_AT_ONCE: Final = 16
 _CHUNK_SAMPLES: Final = 1 << 18
+_NO_SPAN: Final = 0, FOREVER, -FOREVER
+"""The number of samples scanned so far in a new chunk, and their first and last time."""
 SERIES_AS_SAMPLES: Final = 20
 """How many samples the labels of one series count as towards a query's limit."""
 
@@ -147,14 +149,18 @@ class RegionView(NamedTuple):
     def _one_per(self, label: str, wanted: Array, span: TimeSpan) -> Array:
         """Return one wanted ID with samples in the span for each value of a label.
 
-        Each value's latest series usually qualifies. Only if it does not, the value's other series are examined.
+        Each value's latest wanted series usually qualifies. Only if it does not, the value's other series are examined.
         """
         codes, latest = self.columns.codes(label, len(wanted))
         chosen, candidates = np.full(len(latest), -1), np.zeros(len(wanted), bool)
-        candidates[latest[latest < len(wanted)]] = True
-        ids = np.flatnonzero(self._present(candidates & wanted, span))
+        if (latest >= len(wanted)).any() or not wanted[latest].all():
+            ids, latest = np.flatnonzero(wanted), chosen.copy()
+            latest[codes.take(ids)] = ids
+            latest = latest[latest >= 0]
+        candidates[latest] = True
+        ids = np.flatnonzero(self._present(candidates, span))
         chosen[codes[ids]] = ids
-        if len(ids) < len(chosen):
+        if len(ids) < len(latest):
             others = np.flatnonzero(wanted & ~candidates)
             candidates = np.zeros(len(wanted), bool)
             candidates[others[(chosen < 0).take(codes.take(others))]] = True
@@ -235,6 +241,7 @@ class RegionData:
         self._open = _empty_run(0)  # the part visible to views never changes
         self._open_histograms: list[bytes] = []  # only appended to
         self._open_samples = self._written = 0
+        self._open_span = _NO_SPAN
 
     @property
     def epoch(self) -> int:
@@ -297,12 +304,17 @@ class RegionData:
         """Close the current chunk, so that later samples go into a new one."""
         self.chunks += self._open_chunk()
         self._open, self._open_histograms, self._open_samples = _empty_run(0), [], 0
+        self._open_span = _NO_SPAN
 
     def _open_chunk(self) -> list[HeadChunk]:
         if not self._open_samples:
             return []
         run = self._open.take(slice(self._open_samples))._replace(histograms=self._open_histograms or ())
-        return [HeadChunk(run, self._written, int(run.times.min()), int(run.times.max()), self.last_wins)]
+        scanned, start, end = self._open_span
+        if len(new := run.times[scanned:]):
+            start, end = min(start, int(new.min())), max(end, int(new.max()))
+            self._open_span = self._open_samples, start, end
+        return [HeadChunk(run, self._written, start, end, self.last_wins)]
 
     def _admit(self, index: int, command: commands.AppendSamples) -> bytes:
         steps = unpack_steps(command.run)._replace(histograms=command.histograms)
