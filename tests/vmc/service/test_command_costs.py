@@ -70,6 +70,12 @@ def test_the_api_sends_other_vms_only_to_select_vms_and_to_warn_of_risks(api, tr
         assert counts == {"apply": 2, "set": 0, "stop": 1, "show": 0, "delete": 0}
 
 
+def test_vm_show_names_the_other_vms_on_its_network(plane, plasma):
+    for name in ("web1", "web2"):
+        plasma.ok("vm", "create", "ticker", name, "--stopped", "--network", "lan")
+    assert ", with web2\n" in plasma.ok("vm", "show", "web1")
+
+
 def test_a_command_connects_again_after_a_pause(plasma, transfers, monkeypatch):
     monkeypatch.setattr(store_session, "_LONGEST_PAUSE_S", -1.0)
     plasma.ok("vm", "create", "ticker", "web1", "--stopped")

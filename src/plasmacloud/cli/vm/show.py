@@ -82,13 +82,12 @@ def show(settings: CloudSettings, name: str) -> None:
 
 async def _read(cloud: "Cloud", name: str) -> "tuple[Protections, tuple[Move, ...], dict[str, Any] | None]":
     """Read the protection status, the VM's moves, and its disk's replica status (None if it has no disk yet)."""
-    from plasmacloud.vmc.model.records import Phase
     from plasmacloud.vmc.model.replica_status import replica_status_in
     from plasmacloud.vmc.service.vms import no_such_vm
 
     protections = await cloud.protections(name, alone=True)
-    if (vm := protections.inventory.vms.get(name)) is None or (vm.owner and vm.owner.phase is Phase.WAITING):
-        protections = await cloud.protections(name)  # The other VMs give a similar name, or the reason for waiting.
+    if (vm := protections.inventory.vms.get(name)) is None or _depends_on_others(vm):
+        protections = await cloud.protections(name)  # For a missing VM, the others give a similar name.
     vms = protections.inventory.vms
     if name not in vms:
         raise no_such_vm(name, vms)
@@ -96,6 +95,16 @@ async def _read(cloud: "Cloud", name: str) -> "tuple[Protections, tuple[Move, ..
     places = replica_status_in(state.view)
     copies = next((it for it in places.copies.values() if owner and (it.vm, it.uuid) == (name, owner.uuid)), None)
     return protections, _moves_in(state.view, name), None if copies is None else places.plain(copies)
+
+
+def _depends_on_others(vm: "Vm") -> bool:
+    """Return whether a VM's description has its peers on a network, or the reason why it finds no host."""
+    from plasmacloud.vmc.model.network_names import ip_address
+    from plasmacloud.vmc.model.records import Phase
+    from plasmacloud.vmc.model.running_settings import running_spec
+
+    spec = running_spec(vm) or vm.spec
+    return bool(spec and ip_address(spec)) or (vm.owner is not None and vm.owner.phase is Phase.WAITING)
 
 
 def _moves_in(view: "View", name: str) -> "tuple[Move, ...]":
@@ -246,10 +255,8 @@ def _network(spec: "VmSpec", inventory: "Inventory") -> str:
     said = f"{requested_network(spec)}, as {spec.devices.mac or mac_address(spec.uuid)}"
     if not (address := ip_address(spec)):
         return said
-    others = [
-        vm.name for vm in inventory.vms.values() if vm.spec and requested_network(vm.spec) == requested_network(spec)
-    ]
-    others.remove(spec.name)
+    specs = (vm.spec for vm in inventory.vms.values() if vm.spec and vm.name != spec.name)
+    others = [it.name for it in specs if requested_network(it) == requested_network(spec)]
     return f"{said} and {address}, with {', '.join(others) or 'no other VMs'}"
 
 
