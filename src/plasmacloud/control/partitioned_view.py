@@ -4,6 +4,7 @@ import itertools
 from collections.abc import ItemsView, Iterable, Iterator, Mapping, Sequence
 
 from plasmacloud.client.types import KeyValue
+from plasmacloud.control.tracked_dict import TrackedDict
 
 View = Mapping[str, KeyValue]
 
@@ -14,25 +15,21 @@ class PartitionedView(Mapping[str, KeyValue]):
     A part is the same object in successive views until one of its records changes, so it can be the key of a cache.
     """
 
-    def __init__(self, parts: Mapping[str, View], others: View) -> None:
+    def __init__(self, parts: Mapping[str, TrackedDict[KeyValue]], others: TrackedDict[KeyValue]) -> None:
         self.parts, self.others = parts, others
         self._prefixes = tuple(parts)
 
     @classmethod
     def empty(cls, prefixes: Sequence[str]) -> "PartitionedView":
         outermost = (it for it in prefixes if not it.startswith(tuple({*prefixes} - {it})))
-        return cls({prefix: {} for prefix in outermost}, {})
+        return cls({prefix: TrackedDict() for prefix in outermost}, TrackedDict())
 
     def after(self, changes: Mapping[str, KeyValue | None]) -> "PartitionedView":
         """Return the view with these changes, of which None deletes a key. Only the affected parts are copied."""
-        copies: dict[str, dict[str, KeyValue]] = {}
+        by_prefix: dict[str, dict[str, KeyValue | None]] = {}
         for key, kv in changes.items():
-            if (prefix := self._prefix_of(key)) not in copies:
-                copies[prefix] = dict(self.parts.get(prefix, self.others))
-            if kv is None:
-                copies[prefix].pop(key, None)
-            else:
-                copies[prefix][key] = kv
+            by_prefix.setdefault(self._prefix_of(key), {})[key] = kv
+        copies = {prefix: self.parts.get(prefix, self.others).after(some) for prefix, some in by_prefix.items()}
         others = copies.pop("", self.others)
         return PartitionedView({**self.parts, **copies}, others)
 

@@ -175,7 +175,7 @@ def test_a_further_nic_keeps_its_network_from_being_created(store):
 
 
 def test_a_further_nic_and_its_network_are_not_created_at_the_same_time(store, monkeypatch):
-    read = network_checks.read_networks
+    read = network_checks.read_address_space
 
     async def read_and_lose_the_race(client):
         monkeypatch.undo()
@@ -183,7 +183,7 @@ def test_a_further_nic_and_its_network_are_not_created_at_the_same_time(store, m
         await change(client, lambda now: now.with_one("network", "back", Network("10.1.0.0/24")))
         return state
 
-    monkeypatch.setattr(network_checks, "read_networks", read_and_lose_the_race)
+    monkeypatch.setattr(network_checks, "read_address_space", read_and_lose_the_race)
     assert "only the first NIC can join back" in store.run("vm", "nic", "add", "web1", "back", code=3).output
 
 

@@ -50,7 +50,7 @@ def test_the_network_field_stays_compatible_with_older_releases() -> None:
 def test_a_new_vm_gets_unique_mac_and_ip_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
     made = [uuid.UUID(digits.ljust(32, "0")) for digits in ("000000", "ffffff", "0b4ba9", "0b4baa")]
     monkeypatch.setattr("uuid.uuid4", lambda: made.pop(0))
-    found = new_uuid(["0b4ba9f0-8bd9-4ed8-a1ba-0d7a27dfb7a5"])
+    found = new_uuid([mac_address("0b4ba9f0-8bd9-4ed8-a1ba-0d7a27dfb7a5")])
     assert mac_address(found) == "52:54:00:0b:4b:aa"
     spec = VmSpec(name="a", uuid=found, image="i", segment="lan")
     assert ip_address(spec) == "10.11.75.170"

@@ -191,7 +191,11 @@ class VmRestore:
                 )
             if saved.seed is not None and is_bound_to_one_vm(saved.seed.network_config):
                 self._say(f"{name} keeps the addresses in its network-config; see `plasma vm set --cloud-init`")
-            return replace(with_own_addresses(spec, self._say), uuid=new_uuid(taken), devices=for_clone(spec.devices))
+            return replace(
+                with_own_addresses(spec, self._say),
+                uuid=new_uuid({*map(mac_address, taken)}),
+                devices=for_clone(spec.devices),
+            )
 
         async def is_disk_gone() -> bool:
             return not any([(await self._client.get(records.COPIES + disk)).kvs for disk in (old.disk, spec.disk)])
@@ -256,7 +260,7 @@ def isolated(old: VmSpec, name: str) -> VmSpec:
     """Return the settings of a running copy that has no NIC, one replica, and the lowest priority."""
     return replace(
         _fresh(old, name, running=True),
-        uuid=new_uuid([old.uuid]),
+        uuid=new_uuid([mac_address(old.uuid)]),
         network="none",
         segment="",
         ip=(),

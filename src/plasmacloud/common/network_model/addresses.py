@@ -2,6 +2,7 @@
 
 import asyncio
 import ipaddress
+import itertools
 import random
 from collections.abc import Container, Iterator
 from typing import Final, NamedTuple
@@ -10,8 +11,10 @@ from plasmacloud.client import Txn, mod_revision, put
 from plasmacloud.common.network_model import records
 from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.common.network_model.nics import Nic, parse_nic
+from plasmacloud.common.network_model.occupancy import Occupancy, numbers_of, state_of_vm
 from plasmacloud.common.network_model.state import NetworkState, trial_key
 from plasmacloud.common.network_model.topology import Network, Topology
+from plasmacloud.control.partitioned_view import records_below
 from plasmacloud.identity.projects import project_of
 
 ATTEMPTS: Final = 30
@@ -46,11 +49,11 @@ def holders(state: NetworkState, topology: Topology) -> Iterator[tuple[str, str]
     yield from ((each.address, "a load balancer") for each in topology.balancer.values())
 
 
-def free_address(name: str, network: Network, taken: Container[str]) -> str:
-    """Return the lowest free address. Raises `NetworkError` if there is none."""
-    for address in map(str, network.addresses):
-        if address not in taken:
-            return address
+def free_address(name: str, network: Network, taken: Container[int]) -> str:
+    """Return the lowest address that is not among the integers ``taken``. Raises `NetworkError` if there is none."""
+    numbers = range(int(network.addresses[0]), int(network.addresses[-1]) + 1)
+    for number in itertools.filterfalse(taken.__contains__, numbers):
+        return str(ipaddress.IPv4Address(number))
     raise NetworkError(
         f"all {network.addresses.num_addresses - 4} addresses of the network {name} ({network.subnet}) are taken",
         hint=f"see `plasma network show {name}`; stopped VMs keep their addresses",
@@ -68,26 +71,29 @@ async def back_off(attempt: int) -> None:
     await asyncio.sleep(random.uniform(0, 0.02 * attempt))
 
 
-def allocate(networks: NetworkState, vm: str, name: str, preferred: str = "") -> Allocation:
+def allocate(networks: NetworkState, occupancy: Occupancy, vm: str, name: str, preferred: str = "") -> Allocation:
     """Allocate a VM's address on a network, which need not be in the topology. Raises `NetworkError`.
 
     The VM gets the address ``preferred`` if that is free.
     """
-    state = networks.of_project(project_of(name))
+    project, without_vms = project_of(name), NetworkState(records_below(networks.view, records.PREFIX))
+    state = without_vms.of_project(project)
     network = state.topology.network.get(name)
     if network != state.confirmed.network.get(name):
         raise NetworkError(f"network {name} has an unconfirmed change", hint="run `plasma network confirm` or `revert`")
     mark = put(records.ALLOCATION, b"")
     if network is None:
-        same = (mod_revision(key) == state.written_at(key) for key in (records.TOPOLOGY, trial_key(project_of(name))))
+        same = (mod_revision(key) == state.written_at(key) for key in (records.TOPOLOGY, trial_key(project)))
         return Allocation(name, Txn().when(*same).then(mark))
     if any(vm in each.port or vm in each.balancer for each in (state.topology, state.confirmed)):
         raise NetworkError(f"{vm} is the name of a port or a load balancer", hint="choose another name")
-    own = (parse_nic(segment) for each, segment in state.segments if each == vm)
+    own = (parse_nic(segment) for _, segment in state_of_vm(networks, vm).segments)
     card = next((card for card in own if card and card.network == name), None)
     if card is None:
-        taken = dict(holders(state, state.topology)) | dict(holders(state, state.confirmed))
-        usable = preferred and preferred not in taken and ipaddress.IPv4Address(preferred) in network.addresses
+        taken = numbers_of(*dict(holders(state, state.topology)), *dict(holders(state, state.confirmed)))
+        taken.update(occupancy.addresses(networks, project))
+        wish = ipaddress.IPv4Address(preferred) if preferred else None
+        usable = wish is not None and wish in network.addresses and int(wish) not in taken
         address = preferred if usable else free_address(name, network, taken)
         card = Nic(network.backend, name, address, network.addresses.prefixlen)
     return Allocation(str(card), unchanged(state).then(mark))

@@ -20,6 +20,7 @@ from plasmacloud.common.network_model.dual_stack import (
 )
 from plasmacloud.common.network_model.errors import InvalidNetwork, NetworkError
 from plasmacloud.common.network_model.nics import parse_nic
+from plasmacloud.common.network_model.occupancy import numbers_of
 from plasmacloud.common.network_model.projects import check_uplinks, with_full_references
 from plasmacloud.common.network_model.rules import Rule, normalized, parse_rule
 from plasmacloud.common.network_model.state import NetworkState
@@ -266,13 +267,13 @@ def _check_vms(state: NetworkState, wanted: Topology) -> None:
 
 
 def _with_addresses(state: NetworkState, wanted: Topology) -> Topology:
-    ports, taken = dict(wanted.port), {*dict(holders(state, wanted)), *dict(holders(state, state.topology))}
+    ports, taken = dict(wanted.port), numbers_of(*dict(holders(state, wanted)), *dict(holders(state, state.topology)))
     for name, port in wanted.port.items():
         if not port.address:
             before = state.topology.port.get(name)
             kept = before.address if before is not None and wanted.network_at(before.address) == port.network else ""
             ports[name] = replace(port, address=kept or free_address(port.network, wanted.network[port.network], taken))
-            taken.add(ports[name].address)
+            taken |= numbers_of(ports[name].address)
     return replace(wanted, port=ports)
 
 

@@ -175,8 +175,10 @@ def _memory_refusals(old: VmSpec, spec: VmSpec, pool: PoolRecord) -> Iterator[Re
 def _mac_refusals(old: VmSpec, spec: VmSpec, inventory: Inventory) -> Iterator[Refusal]:
     had = {(nic.mac, network_of(nic.network)) for nic in nics_of(old)}
     fixed = {nic.mac for nic in nics_of(spec) if nic.mac and (nic.mac, network_of(nic.network)) not in had}
+    if not fixed:
+        return
     networks = {network_of(nic.network) for nic in nics_of(spec)} - {"user"}
-    for other in (vm.spec for vm in inventory.vms.values() if fixed and vm.spec and vm.name != spec.name):
+    for other in (vm.spec for vm in inventory.vms.values() if vm.spec and vm.name != spec.name):
         # Another project's VM matters only on a network that both use, and is not named.
         own = other.project == spec.project
         nics = [nic for nic in nics_of(other) if not other.deleted and (own or network_of(nic.network) in networks)]

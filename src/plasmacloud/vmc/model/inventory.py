@@ -12,6 +12,7 @@ import msgspec
 from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client.types import KeyValue
 from plasmacloud.control.conditions import CONDITIONS, UPLINK, Condition, Effect, decode_reports
+from plasmacloud.control.tracked_dict import TrackedDict
 from plasmacloud.control.zone_records import ZONES, decode_zones
 from plasmacloud.vmc.model import host_health, records, shutdowns
 from plasmacloud.vmc.model.board import Board
@@ -118,6 +119,11 @@ class Vm(msgspec.Struct, frozen=True, kw_only=True):
         named = self.owner or self.spec
         records = (self.owner, self.export, self.report)
         return max((each.generation for each in records if each and named and each.uuid == named.uuid), default=0)
+
+    @property
+    def assigned_hosts(self) -> tuple[str, ...]:
+        """The host that it is assigned to, and the one that it is moving to."""
+        return tuple(dict.fromkeys(filter(None, (self.owner.host, self.owner.next_host)))) if self.owner else ()
 
     @property
     def has_screen(self) -> bool:
@@ -239,15 +245,13 @@ class Inventory(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         """The VMs that are assigned to each host or are moving to it."""
         by_host: dict[str, list[Vm]] = {}
         for vm in self.vms.values():
-            if owner := vm.owner:
-                by_host.setdefault(owner.host, []).append(vm)
-                if owner.next_host and owner.next_host != owner.host:
-                    by_host.setdefault(owner.next_host, []).append(vm)
+            for host in vm.assigned_hosts:
+                by_host.setdefault(host, []).append(vm)
         return by_host
 
     @functools.cached_property
     def capacities(self) -> dict[str, Any]:
-        """The cache of `host_capacities`, which every simulated failover calls."""
+        """The cache of `host_capacities`, which depends only on a host, its zone and its VMs."""
         return {}
 
     @functools.cached_property
@@ -306,8 +310,10 @@ class InventoryReader:
         self._seen: dict[str, KeyValue] = {}
         self._small: dict[str, KeyValue] = {}
         self._fields: dict[tuple[type[Any], str], dict[str, Any]] = {}  # by object and key prefix; None if undecodable
-        self._objects: dict[type[Any], dict[str, Any]] = {owner: {} for _, owner, _ in _FIELDS.values()}
+        self._objects = {owner: TrackedDict[Any]() for _, owner, _ in _FIELDS.values()}
+        self._disk_hosts, self._copies = TrackedDict[tuple[str, ...]](), TrackedDict[Copies]()
         self._server_hosts: dict[str, str] = {}
+        self._are_hosts_reusable = False
         self._last = Inventory(hosts={}, pools={}, vms={})
 
     def read(self, view: View) -> Inventory:
@@ -335,13 +341,15 @@ class InventoryReader:
             elif key.startswith(_SMALL):
                 _set(self._small, key, kv)
                 touched.setdefault(Host, set())
-        for owner, names in touched.items():
-            before, after = self._objects[owner], dict(self._objects[owner])
-            for name in names:
-                _set(after, name, self._build(owner, name))
-            self._objects[owner] = after if names <= before.keys() else {name: after[name] for name in sorted(after)}
         if touched:
-            self._last = self._assemble(disks_changed=Copies in touched)
+            before = dict(self._objects)
+            for owner, names in touched.items():
+                built = {name: self._build(owner, name) for name in names}
+                self._objects[owner] = before[owner].after(built, is_sorted=True)
+            if Copies in touched or DiskServer in touched:
+                self._index_disks(before[Copies], touched.get(Copies, ()))
+            last, self._last = self._last, self._assemble(touched.keys())
+            _inherit_caches(self._last, last, touched.get(Vm, ()))
         return self._last
 
     def _build(self, owner: type[Any], name: str) -> Any:
@@ -359,34 +367,76 @@ class InventoryReader:
         illegible = [prefix + name for prefix, record in fields.items() if record is None]
         return owner(name=name, illegible=tuple(sorted(illegible)), **legible)
 
-    def _assemble(self, *, disks_changed: bool) -> Inventory:
-        small, disks = dict(sorted(self._small.items())), self._objects[Copies].values()
+    def _index_disks(self, before: Mapping[str, Copies], changed: Collection[str]) -> None:
+        """Update the records and the hosts of the disks. Unless a server's host has changed, the others stay."""
+        records_now, servers = self._objects[Copies], self._objects[DiskServer].values()
+        disks: dict[str, Copies | None] = {before[name].disk: None for name in changed if name in before}
+        disks |= {records_now[name].disk: records_now[name] for name in changed if name in records_now}
+        if disks:
+            live = {disk: None if it is None or it.deleted else it for disk, it in disks.items()}
+            self._copies = self._copies.after(live, is_sorted=True)
+        named = {server.name: server for server in servers}
+        hosts = {name: it.host for name, it in named.items() if it.host and not (it.problem or it.backend)}
+        if hosts != self._server_hosts:
+            self._server_hosts, self._disk_hosts = hosts, TrackedDict()
+            disks = {it.disk: it for it in records_now.values()}
+        if hosts and disks:
+            self._disk_hosts = self._disk_hosts.after(
+                {
+                    disk: None if it is None else tuple([hosts[name] for name in it.complete if name in hosts])
+                    for disk, it in disks.items()
+                },
+                is_sorted=True,
+            )
+
+    def _assemble(self, touched: Collection[type[Any]]) -> Inventory:
         servers = {server.name: server for server in self._objects[DiskServer].values()}
-        hosts = {name: it.host for name, it in servers.items() if it.host and not (it.problem or it.backend)}
-        disk_hosts, copies = self._last.disk_hosts, self._last.replicas.copies
-        if disks_changed or hosts != self._server_hosts:
-            disk_hosts = {
-                it.disk: tuple([hosts[name] for name in it.complete if name in hosts]) for it in disks if hosts
-            }
-            self._server_hosts, copies = hosts, {it.disk: it for it in disks if not it.deleted}
+        parts: dict[str, Any] = {
+            "pools": self._objects[PoolRecord],
+            "vms": self._objects[Vm],
+            "disk_hosts": self._disk_hosts,
+            "replicas": ReplicaStatus(servers, self._copies),
+        }
+        if Host not in touched and self._are_hosts_reusable:
+            return msgspec.structs.replace(self._last, **parts)
+        small = dict(sorted(self._small.items()))
+        reports = decode_reports(kv for key, kv in small.items() if key.startswith(CONDITIONS))
+        kinds = {it.kind for sources in reports.values() for each in sources.values() for it in each}
+        self._are_hosts_reusable = UPLINK not in kinds  # Whether an uplink matters depends on the VMs.
         inventory = Inventory(
             hosts={
                 name: msgspec.structs.replace(host, history=_history(small, name), tags=tags_in(small, name))
                 for name, host in self._objects[Host].items()
             },
-            pools=self._objects[PoolRecord],
-            vms=self._objects[Vm],
             zones=decode_zones([kv for key, kv in small.items() if key.startswith(ZONES)]),
             migration_bandwidth=decode_bandwidth(small.get(SETTINGS_KEY)),
             repairs_itself=auto_repair_in(small) is not AutoRepair.OFF,
             shutdowns=shutdowns_in(small),
             failover_times=failover_settings_in(small),
-            disk_hosts=disk_hosts,
-            replicas=ReplicaStatus(servers, copies),
+            **parts,
         )
-        return _with_conditions(
-            inventory, decode_reports(kv for key, kv in small.items() if key.startswith(CONDITIONS))
-        )
+        return _with_conditions(inventory, reports)
+
+
+def _inherit_caches(new: Inventory, old: Inventory, changed_vms: Collection[str]) -> None:
+    """Give an inventory what its predecessor has computed about the hosts that have not changed."""
+    if (known := vars(old).get("vms_by_host")) is None:
+        return
+    arrived: dict[str, list[Vm]] = {}
+    for name in changed_vms:
+        for host in old.vms[name].assigned_hosts if name in old.vms else ():
+            arrived.setdefault(host, [])
+        for host in new.vms[name].assigned_hosts if name in new.vms else ():
+            arrived.setdefault(host, []).append(new.vms[name])
+    by_host = dict(known)
+    for host, vms in arrived.items():
+        vms.extend(vm for vm in by_host.get(host, ()) if vm.name not in changed_vms)
+        _set(by_host, host, sorted(vms, key=lambda vm: vm.name) or None)
+    vars(new)["vms_by_host"] = by_host
+    for host, capacity in old.capacities.copy().items():  # A thread may be adding to the original.
+        is_same = new.hosts.get(host) == old.hosts[host] and new.zones.get(host) == old.zones.get(host)
+        if is_same and host not in arrived:
+            new.capacities[host] = capacity
 
 
 def _set(values: dict[str, Any], key: str, value: object) -> None:

@@ -7,7 +7,7 @@ others in ``segment``, so that hosts without network support can still read them
 
 import re
 import uuid
-from collections.abc import Collection
+from collections.abc import Collection, Container
 from typing import Annotated, Final, Literal, Protocol
 
 import msgspec
@@ -103,13 +103,12 @@ def derived_address(mac: str) -> str:
     return str(address_of(bytes.fromhex(mac.replace(":", ""))) or "")
 
 
-def new_uuid(taken: Collection[str]) -> str:
-    """Return a new VM UUID whose MAC address differs from those of the ``taken`` UUIDs."""
+def new_uuid(taken: Container[str]) -> str:
+    """Return a new VM UUID whose MAC address is not among the ``taken`` ones."""
     while True:
         found = str(uuid.uuid4())
-        card, start = mac_address(found), found[:2]  # UUIDs that differ in these digits have different addresses.
-        cards = {mac_address(each) for each in taken if each.startswith(start)}
-        if card not in cards and address_of(bytes.fromhex(card.replace(":", ""))) is not None:
+        card = mac_address(found)
+        if card not in taken and address_of(bytes.fromhex(card.replace(":", ""))) is not None:
             return found
 
 

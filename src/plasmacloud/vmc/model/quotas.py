@@ -8,6 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.base.units import format_size
+from plasmacloud.control.tally import Tally
 from plasmacloud.identity.project_limits import ProjectLimits
 from plasmacloud.identity.projects import project_of, relative_name
 from plasmacloud.identity.records import DEFAULT_PROJECT
@@ -17,16 +18,18 @@ from plasmacloud.vmc.model.adopted_images import ADOPTED
 from plasmacloud.vmc.model.health_check import parse_check
 from plasmacloud.vmc.model.host_devices import reserved_devices
 from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry
-from plasmacloud.vmc.model.inventory import Inventory, View, Vm
+from plasmacloud.vmc.model.inventory import Inventory, View
 from plasmacloud.vmc.model.network_names import bridge_of, is_switched, network_of, nics_of
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.references import is_named_network
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, decode_snapshots, parse_snapshot_image
 from plasmacloud.vmc.model.storage_records import Copies, PoolRecord
 from plasmacloud.vmc.model.trash import expires
+from plasmacloud.vmc.model.vm_changes import VmChanges
 
 PREFIXES: Final = (records.VMS, records.OWNERS, records.POOLS, records.COPIES, IMAGES)
 """The key prefixes from which a `ProjectUsage` is computed."""
+_DEVICE: Final = "device:"
 _WORDS: Final = {
     "vms": "VMs",
     "cpus": "vCPUs",
@@ -98,43 +101,79 @@ def image_bytes_of(view: View, project: str) -> dict[str, int]:
     return found
 
 
+def _spec_of(inventory: Inventory, name: str) -> VmSpec | None:
+    return inventory.vms[name].spec if name in inventory.vms else None
+
+
+def _amounts(spec: VmSpec | None, inventory: Inventory, copies: Mapping[str, Copies]) -> dict[str, int]:
+    """Return what one VM adds to each field of `ProjectUsage`, and to each host device."""
+    if spec is None or spec.deleted:
+        return {}
+    owner = inventory.vms[spec.name].owner if spec.name in inventory.vms else None
+    started = owner if owner is not None and owner.host else None
+    devices = reserved_devices(spec.host_devices, started.host_devices if started else ())
+    return {
+        "vms": 1,
+        "cpus": max(spec.cpus, started.cpus if started else 0),
+        "memory_mib": max(spec.memory_mib, started.memory_mib if started else 0),
+        "disk_bytes": disk_bytes_of(spec, copies.get(spec.disk), inventory.pools.get(spec.pool)),
+        **{_DEVICE + name: devices.count(name) for name in devices},
+    }
+
+
+class UsageTally:
+    """What the VMs of each project use. Only the VMs that have changed since the last call are counted again."""
+
+    def __init__(self) -> None:
+        self._changes, self._tally = VmChanges(), Tally[str]()
+
+    def sums(self, project: str, inventory: Inventory, copies: Mapping[str, Copies]) -> Mapping[str, int]:
+        for name in self._changes.advance(inventory, copies):
+            amounts = _amounts(_spec_of(inventory, name), inventory, copies)
+            self._tally.set(name, {(project_of(name), field): amount for field, amount in amounts.items()})
+        return self._tally.sums(project)
+
+
 def usage_of(
-    project: str, inventory: Inventory, copies: Mapping[str, Copies], view: View, changed: Iterable[VmSpec] = ()
+    project: str,
+    inventory: Inventory,
+    copies: Mapping[str, Copies],
+    view: View,
+    changed: Iterable[VmSpec] = (),
+    tally: UsageTally | None = None,
 ) -> ProjectUsage:
     """Return a project's usage, as it would be with the ``changed`` specs. ``view`` has the image catalog.
 
     A running VM counts with the size that it was started with, if that is larger than the one for its next start.
     Snapshots count if ``view`` has them. One that is still being taken has the size of its VM's disks.
+    A ``tally`` from earlier calls saves work.
     """
-    vms = dict(inventory.vms)
-    sizes: dict[str, int] = {}
-    devices = Counter[str]()
-    for each in changed:
-        vms[each.name] = replace(vms.get(each.name, Vm(name=each.name)), spec=each)
-    count, cpus, memory_mib, disk_bytes = 0, 0, 0, sum(image_bytes_of(view, project).values())
-    for vm in vms.values():
-        if (spec := vm.spec) is not None and not spec.deleted and project_of(vm.name) == project:
-            started = vm.owner if vm.owner is not None and vm.owner.host else None
-            count += 1
-            cpus += max(spec.cpus, started.cpus if started else 0)
-            memory_mib += max(spec.memory_mib, started.memory_mib if started else 0)
-            devices.update(reserved_devices(spec.host_devices, started.host_devices if started else ()))
-            disk = copies.get(spec.disk)
-            sizes[spec.uuid] = disk_bytes_of(spec, disk, inventory.pools.get(spec.pool))
-            disk_bytes += sizes[spec.uuid]
-    snapshots = decode_snapshots(kv for key, kv in view.items() if key.startswith(SNAPSHOTS))
+    snapshots = list(decode_snapshots(kv for key, kv in view.items() if key.startswith(SNAPSHOTS)))
+    specs = {spec.name: spec for spec in changed if project_of(spec.name) == project}
+    sums, sizes = Counter[str](), dict[str, int]()
+    if tally is None or snapshots:
+        specs = {name: vm.spec for name, vm in inventory.vms.items() if vm.spec and project_of(name) == project} | specs
+    else:
+        sums.update(tally.sums(project, inventory, copies))
+        for name in specs:
+            sums.subtract(_amounts(_spec_of(inventory, name), inventory, copies))
+    for spec in specs.values():
+        if amounts := _amounts(spec, inventory, copies):
+            sums.update(amounts)
+            sizes[spec.uuid] = amounts["disk_bytes"]
     snapshot_bytes = sum(
         sum(it.sizes.values()) or sizes[it.uuid]
         for it in snapshots
         if it.uuid in sizes and not (it.deleted or expires(it.name))
     )
+    devices = {field.removeprefix(_DEVICE): count for field, count in (+sums).items() if field.startswith(_DEVICE)}
     return ProjectUsage(
-        vms=count,
-        cpus=cpus,
-        memory_mib=memory_mib,
-        disk_bytes=disk_bytes,
+        vms=sums["vms"],
+        cpus=sums["cpus"],
+        memory_mib=sums["memory_mib"],
+        disk_bytes=sums["disk_bytes"] + sum(image_bytes_of(view, project).values()),
         snapshot_bytes=snapshot_bytes,
-        host_devices=dict(devices) or msgspec.UNSET,
+        host_devices=devices or msgspec.UNSET,
     )
 
 

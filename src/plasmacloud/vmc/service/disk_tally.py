@@ -1,11 +1,12 @@
 """Sums of the disks that a capacity check need not place one by one. No I/O.
 
 Nearly all disks of a large cluster are *settled*: they have all their replicas, and only add to their servers' loads.
-A tally keeps their sums between checks. It is compared with the records at each use, so it is never out of date.
+A tally keeps their sums between checks. It catches up with the records at each use, so it is never out of date.
 """
 
+import itertools
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -13,7 +14,7 @@ from msgspec.structs import replace
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.quotas import with_image_sizes
 from plasmacloud.vmc.model.records import VmSpec
-from plasmacloud.vmc.model.storage_records import Copies
+from plasmacloud.vmc.model.vm_changes import VmChanges
 from plasmacloud.vmc.storage.shared.disks.placement import (
     Placement,
     SettledDisks,
@@ -33,11 +34,8 @@ class _Kind(NamedTuple):
 
 
 class _Disk(NamedTuple):
-    """A VM's disk, with the records from which it was computed."""
+    """A VM's disk. ``sized`` is its spec with the sizes of the images."""
 
-    stored: VmSpec
-    name: str
-    copies: Copies | None
     sized: VmSpec
     kind: _Kind
     size_bytes: int
@@ -59,7 +57,7 @@ class DiskTally:
     def __init__(self) -> None:
         self._disks: dict[str, _Disk] = {}
         self._groups: dict[_Kind, _Group] = {}
-        self._image_bytes: Mapping[str, Mapping[str, int]] = {}
+        self._changes, self._omitted = VmChanges(), set[str]()
 
     def placement_with(self, now: Placement, specs: Mapping[str, VmSpec]) -> Placement:
         """Return a placement that gives these specs the same verdict as one of the whole cluster would.
@@ -99,23 +97,15 @@ class DiskTally:
 
     def _update(self, now: Placement, without: Collection[str]) -> None:
         """Count the VMs of this placement. Only those whose records have been replaced are computed again."""
-        image_bytes = {name: pool.image_bytes for name, pool in now.inventory.pools.items()}
-        if image_bytes != self._image_bytes:
-            self._disks, self._groups, self._image_bytes = {}, {}, image_bytes
+        self._omitted.update(without)
         vms = now.inventory.vms
-        for name in [*self._outdated(now), *(name for name in without if name in self._disks)]:
+        for name in itertools.chain(self._changes.advance(now.inventory, now.places.copies), self._omitted):
             if disk := self._disks.pop(name, None):
                 self._count(name, disk, -1)
-        for name in vms.keys() - self._disks.keys():
-            if name not in without and (spec := vms[name].spec) is not None:
+            if name not in without and name in vms and (spec := vms[name].spec) is not None:
                 self._disks[name] = _disk_of(now, spec)
                 self._count(name, self._disks[name], 1)
-
-    def _outdated(self, now: Placement) -> Iterator[str]:
-        vms, copies = now.inventory.vms, now.places.copies
-        for name, disk in self._disks.items():
-            if name not in vms or vms[name].spec is not disk.stored or copies.get(disk.name) is not disk.copies:
-                yield name
+        self._omitted = set(without)
 
     def _count(self, name: str, disk: _Disk, sign: int) -> None:
         group = self._groups.get(disk.kind) or self._groups.setdefault(disk.kind, _Group())
@@ -131,7 +121,7 @@ def _disk_of(now: Placement, stored: VmSpec) -> _Disk:
     spec = stored if copies else with_image_sizes(stored, now.inventory.pools.get(stored.pool))
     is_receiving = bool(spec.restore_bytes or (copies and copies.joining))
     kind = _Kind(spec.pool, copies.complete if copies else None, spec.replicas, is_receiving)
-    return _Disk(stored, stored.disk, copies, spec, kind, promised_bytes(spec, copies), promised_by_class(spec, copies))
+    return _Disk(spec, kind, promised_bytes(spec, copies), promised_by_class(spec, copies))
 
 
 def _fits_anywhere(now: Placement, specs: list[VmSpec], settled: list[SettledDisks], unsettled_bytes: int) -> bool:

@@ -16,7 +16,7 @@ from plasmacloud.identity.projects import project_of
 from plasmacloud.vmc.model import quotas
 from plasmacloud.vmc.model.admission import Refusal
 from plasmacloud.vmc.model.inventory import Inventory, View
-from plasmacloud.vmc.model.quotas import ProjectUsage
+from plasmacloud.vmc.model.quotas import ProjectUsage, UsageTally
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.replica_status import ReplicaStatus
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, decode_snapshots, parse_snapshot_image
@@ -59,7 +59,10 @@ async def in_turn(client: "Client") -> AsyncIterator[None]:
 class Allocator:
     """The cluster and one project at one revision. Raises `ProjectError`."""
 
-    def __init__(self, inventory: Inventory, replicas: ReplicaStatus, view: View, project: str) -> None:
+    def __init__(
+        self, inventory: Inventory, replicas: ReplicaStatus, view: View, project: str, tally: UsageTally | None = None
+    ) -> None:
+        self._tally = tally
         self.view = view
         self.project = project
         self.limits = limits_in(view, project)
@@ -68,7 +71,8 @@ class Allocator:
         self.placement = Placement(inventory, replicas)
 
     def usage(self, *changed: VmSpec) -> ProjectUsage:
-        return quotas.usage_of(self.project, self.inventory, self.placement.places.copies, self.view, changed)
+        copies = self.placement.places.copies
+        return quotas.usage_of(self.project, self.inventory, copies, self.view, changed, self._tally)
 
     def sized(self, before: VmSpec | None, spec: VmSpec) -> VmSpec:
         """Under a disk quota, fix the sizes of new disks, so that replacing their image cannot enlarge them."""

@@ -1,7 +1,6 @@
 """The checks that creating and changing a VM have in common."""
 
 import re
-import weakref
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final
 
@@ -33,9 +32,9 @@ from plasmacloud.vmc.model.references import full_network, is_named_network
 from plasmacloud.vmc.model.settings import Configuration
 from plasmacloud.vmc.model.snapshots import is_copy
 from plasmacloud.vmc.model.storage_records import PoolRecord
-from plasmacloud.vmc.service.disk_tally import DiskTally
 from plasmacloud.vmc.service.pool_capacity import PoolFull, judge_capacity
 from plasmacloud.vmc.service.projects.allocation import Allocator
+from plasmacloud.vmc.service.tallies import tallies_of
 from plasmacloud.vmc.service.vms.errors import (
     BadName,
     NotAllowedInProject,
@@ -44,14 +43,13 @@ from plasmacloud.vmc.service.vms.errors import (
     VmError,
     no_such_vm,
 )
-from plasmacloud.vmc.service.vms.reads import read_inventory, read_networks
+from plasmacloud.vmc.service.vms.reads import read_address_space, read_inventory
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
 
 UNCHANGED: Final = Configuration()
 _NAME: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?")
-_TALLIES: Final["weakref.WeakKeyDictionary[Client, DiskTally]"] = weakref.WeakKeyDictionary()
 
 Warn = Callable[[str], None] | None
 """Receives warnings about a request that is accepted."""
@@ -116,7 +114,7 @@ async def admit(
             raise VmError(refusal.problem, hint=refusal.hint)
     try:
         about_networks = network_warnings(before, spec, hosts_that_count(now.inventory))
-        about_capacity = judge_capacity(now.placement, [spec], _TALLIES.setdefault(client, DiskTally()))
+        about_capacity = judge_capacity(now.placement, [spec], tallies_of(client).disks)
         for warning in (*about_capacity, *about_networks, *renaming_warnings(before, spec)):
             if warn is not None:
                 warn(warning)
@@ -165,7 +163,7 @@ async def allocate_address(client: "Client", vm: str, segment: str, preferred: s
     """Allocate an address if ``segment`` names a network with a subnet."""
     try:
         return (
-            allocate(await read_networks(client), vm, segment, preferred)
+            allocate(await read_address_space(client), tallies_of(client).networks, vm, segment, preferred)
             if is_switched(segment)
             else Allocation(segment, Txn())
         )
@@ -182,9 +180,8 @@ async def check_after(client: "Client", name: str, after: Iterable[str]) -> tupl
     if name in names:
         raise VmError(f"{name} cannot be started after itself")
     vms = (await read_inventory(client)).vms if names else {}
-    there = [it.name for it in vms.values() if it.spec or it.illegible]
     before = spec.after if name in vms and (spec := vms[name].spec) else ()
     for each in names:
-        if each not in there and each not in before:
-            raise no_such_vm(each, there)
+        if each not in before and not (each in vms and (vms[each].spec or vms[each].illegible)):
+            raise no_such_vm(each, [it.name for it in vms.values() if it.spec or it.illegible])
     return names

@@ -37,6 +37,7 @@ from plasmacloud.vmc.model.storage_records import PoolRecord
 from plasmacloud.vmc.model.user_data import seed_warnings
 from plasmacloud.vmc.service.image_sharing import read_catalog, with_usable_images
 from plasmacloud.vmc.service.projects.allocation import in_turn, snapshot_projects
+from plasmacloud.vmc.service.tallies import tallies_of
 from plasmacloud.vmc.service.vms.checks import (
     UNCHANGED,
     Warn,
@@ -145,7 +146,7 @@ async def create_vm(
     default_cpu = default_model(hosts, with_flags=hardware >= FIRST_FOR_SERVERS) if new.cpu_model is None else ""
     wanted = VmSpec(
         name=name,
-        uuid=new_uuid([vm.spec.uuid for vm in inventory.vms.values() if vm.spec is not None]),
+        uuid=new_uuid(tallies_of(client).mac_addresses(inventory)),
         image=image,
         cpus=new.cpus,
         memory_mib=memory_mib,
@@ -216,7 +217,7 @@ async def create_like(
     spec = msgspec.structs.replace(
         template,
         **{field: getattr(fresh, field) for field in _NOT_COPIED},
-        uuid=new_uuid([vm.spec.uuid for vm in inventory.vms.values() if vm.spec is not None]),
+        uuid=new_uuid(tallies_of(client).mac_addresses(inventory)),
         volumes=tuple(volumes),
         devices=for_clone(template.devices),
         segment=network_of(template.segment),

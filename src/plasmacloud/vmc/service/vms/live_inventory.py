@@ -148,11 +148,15 @@ async def read_records(client: "Client", *prefixes: str, keys: Sequence[str] = (
 
     The result is sorted by key.
     """
+    return select_records(await read_view(client, *prefixes, keys=keys), prefixes, keys)
+
+
+async def read_view(client: "Client", *prefixes: str, keys: Sequence[str] = ()) -> View:
+    """Like `read_records`, but copy and sort nothing. The view may have further keys."""
     reads = [*(get(prefix, prefix=True) for prefix in prefixes), *map(get, keys)]
     if client in _SHARED and not _SHARED[client].is_refused and len(_beyond(_MIRRORED, reads)) < len(reads):
-        return select_records((await read_cluster(client, *reads, raw=True)).view, prefixes, keys)
-    _, view = await _read(client, reads)
-    return dict(sorted(view.items()))
+        return (await read_cluster(client, *reads, raw=True)).view
+    return (await _read(client, reads))[1]
 
 
 @contextlib.asynccontextmanager

@@ -15,8 +15,9 @@ from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.identity.projects import project_of, relative_name, short_name
 from plasmacloud.vmc.model.network_names import nics_of, uses_switch
 from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.service.tallies import tallies_of
 from plasmacloud.vmc.service.vms.errors import VmError
-from plasmacloud.vmc.service.vms.reads import read_networks
+from plasmacloud.vmc.service.vms.reads import read_address_space
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -35,18 +36,19 @@ async def check_joined_networks(
     if not (joined := [nic for nic in joined if ":" not in nic.network]):  # The others have an address.
         return txn
     try:
-        state = await read_networks(client)
-        created, implicit = state.topology.network, state.implicit_networks
+        state, occupancy = await read_address_space(client), tallies_of(client).networks
+        created = state.topology.network
         for nic in joined:
             if nic.network in created:
                 hint = "use it as the VM's first network"
                 raise VmError(f"{nic.name}: only the first NIC can join {nic.network}, which has a subnet", hint=hint)
-            txn = allocate(state, spec.name, nic.network).txn  # It fails if the network is created meanwhile.
-            if is_typed and nic.network not in implicit:
-                own = [name for name in (*created, *implicit) if project_of(name) == spec.project]
+            txn = allocate(state, occupancy, spec.name, nic.network).txn  # It fails if it is created meanwhile.
+            if is_typed and nic.network not in occupancy.unaddressed_networks(state, project_of(nic.network)):
+                own = {name for name in created if project_of(name) == spec.project}
+                own.update(occupancy.unaddressed_networks(state, spec.project))
                 name = relative_name(nic.network, spec.project)
                 if nic.slot == 0:
-                    _refuse_typo(name, [short_name(each) for each in own if each in created])
+                    _refuse_typo(name, [short_name(each) for each in created if each in own])
                 if own:
                     others = ", ".join(sorted(map(short_name, own))[:10])
                     warn(f"{name} is a new, isolated network without other VMs; the existing networks are {others}")

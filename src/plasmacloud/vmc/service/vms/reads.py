@@ -13,8 +13,9 @@ from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.records import Move
 from plasmacloud.vmc.service.pool_capacity import POOL_ALLOCATIONS
 from plasmacloud.vmc.service.projects.allocation import Allocator
+from plasmacloud.vmc.service.tallies import tallies_of
 from plasmacloud.vmc.service.vms.errors import NoSuchProject
-from plasmacloud.vmc.service.vms.live_inventory import read_cluster, read_records
+from plasmacloud.vmc.service.vms.live_inventory import read_cluster, read_records, read_view
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client, KeyValue
@@ -30,6 +31,11 @@ async def read_networks(client: "Client") -> NetworkState:
     return NetworkState(await read_records(client, NETWORKS, records.VMS, records.OWNERS))
 
 
+async def read_address_space(client: "Client") -> NetworkState:
+    """Like `read_networks`, but for use with an `Occupancy`. The view is unsorted, and may have further keys."""
+    return NetworkState(await read_view(client, NETWORKS, records.VMS, records.OWNERS))
+
+
 async def read_moves(client: "Client", vm: str) -> tuple[Move, ...]:
     """Read a VM's recent moves, newest last, skipping any that cannot be decoded."""
     stored = (await read_keys(client, f"{records.MOVES}{vm}/")).values()
@@ -40,7 +46,7 @@ async def read_allocator(client: "Client", project: str) -> Allocator:
     """Read hosts, VMs, storage and a project's limits at one revision. Raises `NoSuchProject`."""
     reads = (get(IMAGES, prefix=True), get(POOL_ALLOCATIONS, prefix=True), *map(get, keys_of(project)))
     try:
-        return Allocator(*await read_cluster(client, *reads), project)
+        return Allocator(*await read_cluster(client, *reads), project, tallies_of(client).usage)
     except ProjectError as error:
         raise NoSuchProject(str(error), hint=error.hint) from error
 
