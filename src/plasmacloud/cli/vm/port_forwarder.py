@@ -21,9 +21,12 @@ def listen(ports: Iterable[int]) -> socket.socket:
     problem = ""
     for port in ports:
         try:
-            return socket.create_server(("127.0.0.1", port))
+            listener = socket.create_server(("127.0.0.1", port))
         except OSError as error:
             problem = f"127.0.0.1:{port}: {os.strerror(error.errno or 0)}"
+        else:
+            listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # Connections inherit this.
+            return listener
     raise ConfigError(f"cannot listen on {problem}", hint="choose another port")
 
 
