@@ -52,6 +52,9 @@ def test_only_portable_options_of_the_users_sections_are_read():
         [osd]
         ms_client_mode = crc"""
     assert read_client_options(text, "me") == {"mon_host": "[v2:a:3300,v1:a:6789] b", "ms_client_mode": "secure"}
+    for options, mode in (({}, "secure crc"), ({"ms_client_mode": "crc"}, "crc")):
+        pool = CephPool(name="vms", ceph_pool="vms", user="me", key="", options=options)
+        assert pool.client_options["ms_client_mode"] == mode
     with pytest.raises(ConfigError, match="no mon_host"):
         read_client_options("[global]", "me")
 

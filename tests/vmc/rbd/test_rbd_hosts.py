@@ -40,6 +40,7 @@ def test_no_key_is_in_the_arguments_or_the_files_of_qemu(cluster):
     files = [process / "cmdline", *cluster.directory.glob("h?/guest-tls/*")]
     visible = "".join(file.read_text() for file in files) + cluster.logs()
     assert "mon_host" in visible
+    assert 'ms_client_mode = "secure crc"' in visible
     for user in ("plasma", cluster.record(EXPORTS, Export).rbd.user):
         assert read_key(cluster.admin, user) not in visible
 

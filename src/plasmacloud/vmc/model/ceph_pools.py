@@ -39,6 +39,11 @@ class CephPool(msgspec.Struct, frozen=True, kw_only=True):
         return f"CephPool({self.name!r})"  # The key must not reach a log.
 
     @property
+    def client_options(self) -> dict[str, str]:
+        """The options with which clients connect. Ceph itself prefers ``crc``, which does not encrypt."""
+        return {"ms_client_mode": "secure crc", **self.options}
+
+    @property
     def namespace(self) -> str:
         """The RADOS namespace of all images and objects that this pool creates."""
         return f"plasma-{self.name}"

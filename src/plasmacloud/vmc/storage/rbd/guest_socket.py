@@ -50,7 +50,7 @@ async def _answer(ceph: Ceph, directory: Path, reader: asyncio.StreamReader, wri
                 key = await in_thread(
                     read_key, ceph, user_name(ceph.config.ceph_pool, ceph.config.name, request.disk, request.generation)
                 )
-                send(Reply(key=key, options={**ceph.config.options, **CLIENT_OPTIONS, **_GUEST_OPTIONS}))
+                send(Reply(key=key, options={**ceph.config.client_options, **CLIENT_OPTIONS, **_GUEST_OPTIONS}))
                 await reader.readexactly(1)
                 clients = await in_thread(_unregistered_watchers, ceph, request, refresh=True) - before
                 if len(clients) != 1 or boottime_s() > deadline_s:

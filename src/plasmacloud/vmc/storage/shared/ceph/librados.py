@@ -93,7 +93,7 @@ class Ceph:
         timeouts = {"client_mount_timeout": TIMEOUT_S, "rados_mon_op_timeout": TIMEOUT_S}
         own = {"key": config.key, "err_to_stderr": "false", "log_to_stderr": "false", "rados_osd_op_timeout": timeout_s}
         try:
-            for name, value in {**config.options, **CLIENT_OPTIONS, **timeouts, **own}.items():
+            for name, value in {**config.client_options, **CLIENT_OPTIONS, **timeouts, **own}.items():
                 library.rados_conf_set(self._handle, name.encode(), str(value).encode())  # Ceph ignores unknown ones.
             self.call(f"connect to Ceph as client.{config.user}", library.rados_connect, self._handle)
             self.address = self._read_address()
