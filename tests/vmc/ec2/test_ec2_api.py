@@ -466,6 +466,32 @@ def test_an_edited_rule_keeps_its_id_and_its_former_content_can_be_added_again(c
     assert listed() == {second: "10.0.0.0/8"}
 
 
+def test_an_ipv6_rule_takes_effect_once_the_project_has_ipv6_but_an_earlier_one_does_not(cloud, project, ec2):
+    def rule(port):
+        ports = {"IpProtocol": "tcp", "FromPort": port, "ToPort": port}
+        return {"GroupId": group, "IpPermissions": [ports | {"Ipv6Ranges": [{"CidrIpv6": "::/0", "Description": "d"}]}]}
+
+    def with_ipv6(topology):
+        ((name, network),) = topology.of_project(project).network.items()
+        return topology.with_one("network", name, msgspec.structs.replace(network, subnet6="fd00:1::/64"))
+
+    def stored():
+        return cloud.do(read_state).topology.group[f"web@{project}"].allow
+
+    subnet(ec2)
+    add_router(cloud, project)
+    group = ec2.create_security_group(GroupName="web", Description="")["GroupId"]
+    ec2.authorize_security_group_ingress(**rule(22))
+    cloud.do(lambda client: change(client, with_ipv6))
+    ec2.authorize_security_group_ingress(**rule(443))
+    ec2.update_security_group_rule_descriptions_ingress(**rule(443))
+    assert stored() == ("tcp/443 from ::/0",)
+    shown = ec2.describe_security_groups(GroupIds=[group])["SecurityGroups"][0]["IpPermissions"]
+    assert sorted(it["FromPort"] for it in shown for _ in it["Ipv6Ranges"]) == [22, 443]
+    ec2.revoke_security_group_ingress(**rule(443))
+    assert stored() == ()
+
+
 def test_an_ipv6_rule_of_the_topology_survives_other_edits_and_can_be_revoked(cloud, project, ec2):
     def stored():
         return cloud.do(read_state).topology.group[name].allow

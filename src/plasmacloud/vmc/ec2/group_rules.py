@@ -1,7 +1,7 @@
 """Translates between EC2's IP permissions and the rules of security groups, such as ``tcp/443 from 10.0.0.0/8``."""
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from ipaddress import IPv4Network, IPv6Network
 from typing import Annotated, Final
 
@@ -310,23 +310,27 @@ def _stored(topology: Topology, group: str, direction: Direction) -> list[GroupR
     return [GroupRule(group, direction, text) for text in getattr(topology.find("group", group), _FIELDS[direction])]
 
 
-def _with_rules(topology: Topology, group: str, direction: Direction, rules: Sequence[GroupRule]) -> Topology:
-    stored = _stored(topology, group, direction)  # Other interfaces may have added IPv6 rules, which do take effect.
+def _with_rules(
+    topology: Topology, group: str, direction: Direction, rules: Sequence[GroupRule], enforced: Iterable[GroupRule] = ()
+) -> Topology:
+    """Set a group's rules. The topology gets an IPv6 rule only if it has it already, or if it is to be ``enforced``."""
+    stored = {*_stored(topology, group, direction), *enforced}
     texts = {_FIELDS[direction]: tuple(rule.text for rule in rules if not rule.is_ipv6 or rule in stored)}
     return topology.with_one("group", group, replace(topology.group[group], **texts))
 
 
-def _record_of(call: Call, rule_id: str, rule: GroupRule, record: Record) -> Record:
+def _record_of(call: Call, rule_id: str, rule: GroupRule, record: Record, is_enforced: bool) -> Record:
     """Return ``record`` with what the topology cannot hold of a rule."""
     content_id = call.view.content_id(rule)
     record = replace(record, content_id="" if content_id == rule_id else content_id)
-    return replace(record, name=rule.group, ipv6_rule=rule.text) if rule.is_ipv6 else record
+    return replace(record, name=rule.group, ipv6_rule=rule.text) if rule.is_ipv6 and not is_enforced else record
 
 
 async def authorize(direction: Direction, call: Call, asked: Authorize) -> Document:
     group, tags = find_group(call, asked), asked.tags_for("security-group-rule")
+    has_ipv6 = bool(call.view.network.topology.of_project(call.project).subnets6)
     rules = {
-        rule: _record_of(call, call.view.rule_id(rule), rule, Record(tags=tags, description=description))
+        rule: _record_of(call, call.view.rule_id(rule), rule, Record(tags=tags, description=description), has_ipv6)
         for rule, description in _rules(call, group, direction, asked.ip_permissions).items()
     }
     call.authorize(group)
@@ -337,7 +341,7 @@ async def authorize(direction: Direction, call: Call, asked: Authorize) -> Docum
         for rule in rules:
             if call.view.rule_id(rule) in existing:
                 raise Ec2Error("InvalidPermission.Duplicate", f"the rule {rule.text!r} already exists")
-        return _with_rules(topology, group, direction, [*before, *rules])
+        return _with_rules(topology, group, direction, [*before, *rules], rules if has_ipv6 else ())
 
     await call.edit_network(
         added, call.storing({call.view.rule_id(rule): it if it != Record() else None for rule, it in rules.items()})
@@ -414,7 +418,8 @@ async def modify_rules(call: Call, asked: ModifySecurityGroupRules) -> Document:
         if after.is_ipv6 != before.is_ipv6:
             raise invalid(f"the rule {name} cannot change between IPv4 and IPv6")
         records.setdefault(view.rule_id(after), None)  # A rule that was deleted outside this API may have left one.
-        records[name] = _record_of(call, name, after, replace(view.record(name), description=content.description))
+        record = replace(view.record(name), description=content.description)
+        records[name] = _record_of(call, name, after, record, not record.ipv6_rule)
     await call.edit_network(lambda topology: _edited(call, topology, group, edits), call.replacing(records))
     return {"return": True}
 
