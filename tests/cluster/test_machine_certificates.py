@@ -92,6 +92,9 @@ def test_certificates_end_with_a_ca_in_its_last_year_and_renew_fully_once_it_is_
         return any("extend-ca" in finding.command for finding in findings)
 
     assert warns()
+    (tmp_path / "n1.public.crt").write_bytes(shortened.path.read_bytes())
+    status = Machine(name="n1", url="", run_dir=tmp_path, pki=tmp_path).status()
+    assert status.public_until_ns == shortened.not_after.timestamp() * 10**9
     (outdated := tmp_path / "outdated.pem").write_bytes(authority.path.read_bytes())
     assert CliRunner().invoke(extend_ca, ["--dir", str(tmp_path)]).exit_code == 0
     assert not warns()

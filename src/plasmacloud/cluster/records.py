@@ -116,6 +116,8 @@ class MachineStatus(msgspec.Struct, frozen=True, kw_only=True):
     """What the machine's probes find. It is None on a loopback address."""
     authority_until_ns: int = 0
     """The expiry time of the machine's copy of the CA certificate, or 0 if it is unknown."""
+    public_until_ns: int = 0
+    """The expiry time of the operator's own certificate, ``NAME.public.crt``, or 0 if there is none."""
     encrypted: dict[str, bool] = {}
     """Whether each directory of its roles is on dm-crypt. Unencrypted swap is listed as ``swap``."""
 

@@ -96,6 +96,7 @@ class Machine(msgspec.Struct, frozen=True, kw_only=True):
             encrypted=dict(self.encrypted),
             links=None if self.links is None else self.links.report(),
             authority_until_ns=0 if self.pki is None else _describe(self.pki / "ca.crt")[0],
+            public_until_ns=0 if self.pki is None else _describe(self.pki / f"{self.name}.public.crt")[0],
             closed=self.tls is not None and self.tls.roster.closed,
             without_iam=tuple(role.name for role in roles if role.name in SIGN_IN_ROLES and _lacks_iam(role.pid)),
         )

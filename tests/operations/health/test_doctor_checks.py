@@ -65,6 +65,7 @@ def test_a_healthy_cluster_has_no_findings() -> None:
         ({"clocks_s": {"n2": -4.0}}, "n2 has a clock that is 4.00s behind"),
         ({"machines": (changed(MACHINE, certificate_until_ns=at(5.5)),)}, "which expires in 5 days"),
         ({"machines": (changed(MACHINE, certificate_until_ns=at(-2)),)}, "which has expired"),
+        ({"machines": (changed(MACHINE, public_until_ns=at(5.5)),)}, "n1.public.crt, which expires in 5 days"),
         ({"programs": {"n1": "0.10.0", "n2": "0.9.0"}}, "n1 and n2 run an older release than 0.10.0"),
         ({"level_obstacle": "n2 lags"}, "The upgrade is unfinished, because n2 lags"),
         ({"programs": {"n2": "0.1.0"}}, "n2 runs an older release than 0.2.0"),

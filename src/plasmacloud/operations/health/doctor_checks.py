@@ -25,6 +25,7 @@ DAY_S: Final = 86_400.0
 CLOCK_S: Final = 3.0
 """The clock offset that is reported. Clocks are read from HTTP Date headers, which have one-second resolution."""
 CERTIFICATE_DAYS: Final = 30
+_PUBLIC_CERTIFICATE_DAYS: Final = 14  # ACME clients usually renew 30 days before the end.
 """The remaining validity that is reported. Renewal is due much earlier, with a third of the lifetime left."""
 AUTHORITY_DAYS: Final = 365
 FULL: Final = 0.8
@@ -245,15 +246,23 @@ def _of_authority(facts: DoctorInputs) -> Iterator[Advice]:
 
 def _of_certificates(facts: DoctorInputs) -> Iterator[Advice]:
     for machine in facts.machines:
-        if not machine.certificate_until_ns:
-            continue
-        days = int((machine.certificate_until_ns / 1e9 - facts.now_s) // DAY_S)
-        if days < CERTIFICATE_DAYS:
-            when = f"expires in {days} days" if days >= 0 else "has expired"
+        if when := _near_expiry(machine.public_until_ns, facts.now_s, _PUBLIC_CERTIFICATE_DAYS):
+            says = f"has your certificate {machine.name}.public.crt, which {when}: renew it on that machine"
+            command = "plasma pki list --dir /etc/plasma/pki"
+            yield Advice(subject=machine.name, says=says, command=command, runbook="certificate-expiring")
+        if when := _near_expiry(machine.certificate_until_ns, facts.now_s, CERTIFICATE_DAYS):
             says = f"could not renew its certificate, which {when}: read the log on that machine"
             yield Advice(
                 subject=machine.name, says=says, command="journalctl -u plasma", runbook="certificate-expiring"
             )
+
+
+def _near_expiry(until_ns: int, now_s: float, within_days: int) -> str:
+    """Say when a certificate expires, or return "" if it lasts long enough or does not exist."""
+    days = int((until_ns / 1e9 - now_s) // DAY_S)
+    if not until_ns or days >= within_days:
+        return ""
+    return f"expires in {days} days" if days >= 0 else "has expired"
 
 
 def _of_releases(facts: DoctorInputs) -> Iterator[Advice]:
