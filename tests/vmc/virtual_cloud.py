@@ -11,6 +11,7 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.release_levels import LEVEL
 from plasmacloud.control.cluster_level import LEVEL_KEY
 from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.bad_blocks import BadBlocks
 from plasmacloud.vmc.model.hardware import NEWEST
 from plasmacloud.vmc.model.records import ImageServer, Owner, Phase, VmSpec, Volume
 from plasmacloud.vmc.model.snapshots import Snapshot
@@ -78,6 +79,9 @@ class VirtualCloud(VirtualClient):
             request = msgspec.json.decode(line, type=protocol.Request | protocol.ListExtents | protocol.WriteExtents)
             self.calls.append(request)
             answer = protocol.Answer(sizes=self.sizes, problem="no space" if name in self.refusing else "")
+            if isinstance(request, protocol.ListBadBlocks):
+                report = BadBlocks(ranges=[], servers=(name,), bad=0, doubtful=0, unverified=0, resolved=0)
+                answer = msgspec.structs.replace(answer, bad_blocks=report)
             writer.write(msgspec.json.encode(answer) + b"\n")
             if isinstance(request, protocol.TakeSnapshot):
                 taken = msgspec.structs.replace(

@@ -35,10 +35,12 @@ from plasmacloud.vmc.ec2.records import Record
 from plasmacloud.vmc.ec2.view import read_view
 from plasmacloud.vmc.host.qemu.platform_options import generation_id
 from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.bad_blocks import Resolution
 from plasmacloud.vmc.model.ceph_pools import CEPH_POOLS
 from plasmacloud.vmc.model.devices import Devices, Disk, GuestStatus, Plugged
 from plasmacloud.vmc.model.ec2_keys import instance_id, prefix_of
 from plasmacloud.vmc.model.hardware import FIRST_WITH_HOT_PLUG
+from plasmacloud.vmc.model.known_servers import KnownServer
 from plasmacloud.vmc.model.records import (
     ALIVE,
     DEATHS,
@@ -47,6 +49,7 @@ from plasmacloud.vmc.model.records import (
     REPORTS,
     SERVERS,
     VMS,
+    ConfirmedDeath,
     Report,
     RunState,
     VmSpec,
@@ -54,10 +57,12 @@ from plasmacloud.vmc.model.records import (
 )
 from plasmacloud.vmc.model.site_roles import Role, SiteLink
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, snapshot_image
+from plasmacloud.vmc.model.storage_records import DiskServer
 from plasmacloud.vmc.model.trash import is_trashed
 from plasmacloud.vmc.model.vm_definitions import ORPHANS, Orphan, VmDefinition
 from plasmacloud.vmc.service import hosts, vm_devices, vms
 from plasmacloud.vmc.service.adoption import adopt_disk
+from plasmacloud.vmc.service.bad_blocks import ask_primary
 from plasmacloud.vmc.service.ceph_pools import remove_pool
 from plasmacloud.vmc.service.confirm_dead import confirm_dead
 from plasmacloud.vmc.service.disk_reader import open_disk
@@ -73,7 +78,7 @@ from plasmacloud.vmc.service.snapshots.copies import clone_vm
 from plasmacloud.vmc.service.snapshots.operations import create_snapshot, delete_snapshot
 from plasmacloud.vmc.service.snapshots.rollback import request_rollback
 from plasmacloud.vmc.service.vms import actions
-from plasmacloud.vmc.storage.shared.images.protocol import DeleteImage, ReadDisk, TakeSnapshot
+from plasmacloud.vmc.storage.shared.images.protocol import DeleteImage, ListBadBlocks, ReadDisk, TakeSnapshot
 from support.virtual_time import in_virtual_time
 
 OTHER = replace(SPEC, name="db", uuid="f" + UUID[1:], volumes=())
@@ -86,6 +91,9 @@ attach = edit(SPEC_KEY, devices=WITH_DISK)
 take_snapshot = write(SNAPSHOT.key, SNAPSHOT)
 remove_disk = erase(OWNER_KEY, EXPORT_KEY, COPIES_KEY)
 host_returns = write(ALIVE + "h1", {"incarnation": "1"})
+KNOWN_B = KnownServer(DiskServer(name="b", pool="default", address="b:1", host="b"))
+power_off_b = both(erase(records.SERVERS + "default/b"), write(KNOWN_B.key, KNOWN_B))
+drop_secondary = edit(COPIES_KEY, replica="", in_sync=False)
 ROLLBACKS = {
     "a requested rollback": edit(SPEC_KEY, rollback="5:s"),
     "an unfinished rollback": edit(COPIES_KEY, restoring="5:s"),
@@ -215,6 +223,17 @@ REQUESTS = {
             "an offline primary": erase(records.IMAGE_SERVERS + "default/a"),
             **ROLLBACKS,
         },
+    ),
+    "zero bad blocks": Guarded(
+        lambda cloud: ask_primary(cloud, "web", None, Resolution(action="zero")),
+        lambda cloud: cloud.has_received(ListBadBlocks),
+        before={"an offline replica": power_off_b, "a replica that has just returned": drop_secondary},
+    ),
+    "zero bad blocks after a confirmed death": Guarded(
+        lambda cloud: ask_primary(cloud, "web", None, Resolution(action="zero")),
+        lambda cloud: cloud.has_received(ListBadBlocks),
+        setup=(power_off_b, drop_secondary, write(DEATHS + "b", ConfirmedDeath(operator="", reason="", since_ns=1))),
+        before={"a host that is only drained": both(erase(DEATHS + "b"), write(DRAINS + "b", {}))},
     ),
     "take a snapshot": Guarded(
         lambda cloud: create_snapshot(cloud, "web", "nightly", None),

@@ -37,8 +37,8 @@ def bad_blocks(
 ) -> None:
     """List the bad blocks of VM, or of all VMs, and resolve them with --zero or --keep.
 
-    A block is bad if a read or a scrub has found no intact copy. Resolving it overwrites all replicas, including those
-    that are offline, so start the offline storage servers first. The VM may keep running.
+    A block is bad if a read or a scrub has found no intact copy. Resolving it overwrites all replicas, and is refused
+    while one of them is offline, unless its host is confirmed dead. The VM may keep running.
 
     A doubtful block is readable, and waits for another server to verify it after a crash. --keep ends that wait.
     An unverified disk has lost its checksums, and waits for another replica likewise.
@@ -103,8 +103,7 @@ def _check_choice(report: "BadBlocks", choice: "Resolution", *, has_consent: boo
         for each in chosen:
             verb = "accept" if each.state == "unverified" else "overwrite"
             say(safe(f"would {verb} {each.length} bytes at offset {each.offset} of the disk {each.disk}"))
-        hint = "start any offline storage server, because it may have an intact copy; otherwise pass --accept-data-loss"
-        raise ConfigError("nothing was changed", hint=hint)
+        raise ConfigError("nothing was changed", hint="to do it, pass --accept-data-loss")
 
 
 def _print(reports: "dict[str, BadBlocks]", files: list[str]) -> None:

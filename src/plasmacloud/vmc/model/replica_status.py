@@ -54,7 +54,7 @@ class ReplicaStatus(msgspec.Struct, frozen=True):
     copies: Mapping[str, Copies]
     rebalances: Mapping[str, Rebalance] = {}
     offline: Mapping[str, DiskServer] = {}
-    """The expected servers that are not live, if `KNOWN_SERVERS` was read. They are only for display."""
+    """The expected servers that are not live, if `KNOWN_SERVERS` was read. No failover depends on them."""
 
     @property
     def listed(self) -> list[DiskServer]:
