@@ -3,18 +3,24 @@
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
 from plasmacloud.backup.mounts import claim_folder
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.files.identity import WrongDirectoryError
-from plasmacloud.cli.cluster.leave import _forget_roles
+from plasmacloud.cli.cluster.leave import _forget_roles, _remove_lost
 from plasmacloud.cli.host import undrain
 from plasmacloud.client import Client
+from plasmacloud.cluster.records import MACHINES, MachineRecord
 from plasmacloud.control.directory_identity import claim_in_store
-from plasmacloud.vmc.model.storage_records import DIRECTORIES
+from plasmacloud.vmc.model.known_servers import KnownServer
+from plasmacloud.vmc.model.records import COPIES, SERVERS
+from plasmacloud.vmc.model.storage_records import DIRECTORIES, Copies, DiskServer
+from support.memory_store import VirtualClient
 from support.store import ChainFire
+from support.virtual_time import in_virtual_time
 
 
 def test_a_new_machine_with_a_departed_machines_name_may_have_empty_directories(tmp_path: Path) -> None:
@@ -38,6 +44,36 @@ def test_a_new_machine_with_a_departed_machines_name_may_have_empty_directories(
         asyncio.run(main(store))
     finally:
         store.stop()
+
+
+@pytest.mark.parametrize(
+    ("replicas", "needs_consent"),
+    [
+        ({"server": "lost", "replica": "live"}, True),
+        ({"server": "lost", "replica": "off", "in_sync": True}, True),
+        ({"server": "live", "diverged": {"lost": ()}}, True),
+        ({"server": "lost", "replica": "live", "in_sync": True}, False),
+        ({"server": "off", "replica": "lost"}, False),
+    ],
+)
+@in_virtual_time
+async def test_a_lost_machine_with_the_only_current_copy_is_removed_only_with_consent(
+    monkeypatch, replicas, needs_consent
+) -> None:
+    monkeypatch.setattr("plasmacloud.cluster.leave.leave_store", AsyncMock(return_value=False))
+    client = VirtualClient({MACHINES + "n1": MachineRecord(name="n1", address="10.0.0.1", key="", roles=("pool",))})
+    for name, host in {"lost": "n1", "off": "n10", "live": "n2"}.items():
+        known = KnownServer(DiskServer(name=name, pool="default", address=f"{host}:1", host=host))
+        client.write(known.key, known)
+    client.write(SERVERS + "default/live", known.server)
+    client.write(COPIES + "web-u", Copies(vm="web", uuid="u", pool="default", epoch=1, **replicas))
+    if needs_consent:
+        before = client.keys("/")
+        with pytest.raises(PlasmaError, match="was not removed: web-u"):
+            await _remove_lost(client, "n1", accept_data_loss=False)
+        assert client.keys("/") == before
+    await _remove_lost(client, "n1", accept_data_loss=needs_consent)
+    assert not client.keys(MACHINES)
 
 
 def test_vms_are_brought_back_only_to_a_host_that_has_started(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,6 +1,7 @@
 """`plasma cluster leave`: remove a machine from the cluster."""
 
 import contextlib
+import functools
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -27,9 +28,10 @@ if TYPE_CHECKING:
     )
 )
 @click.argument("name", required=False)
+@click.option("--accept-data-loss", is_flag=True, help="Remove the lost machine although no other has its latest data.")
 @config_option(metavar="FILE", help="Configuration file of `plasma server`.")
 @cluster_command
-def leave(settings: Settings, name: str | None, config: Path) -> None:
+def leave(settings: Settings, name: str | None, accept_data_loss: bool, config: Path) -> None:
     """Remove this machine from the cluster, or remove the permanently lost machine NAME.
 
     The command refuses while the machine runs VMs or holds the only up-to-date replica of a disk. The machine's
@@ -42,6 +44,8 @@ def leave(settings: Settings, name: str | None, config: Path) -> None:
         from plasmacloud.cluster.leave import archive_config
         from plasmacloud.cluster.links.service import remove_detours
 
+        if accept_data_loss:
+            raise click.UsageError("--accept-data-loss applies only to a lost machine, which you remove from another")
         _leave_and_stop(settings, own)
         remove_detours(own.run_dir)
         archive_config(own, config)
@@ -52,7 +56,8 @@ def leave(settings: Settings, name: str | None, config: Path) -> None:
             "this machine is not in a cluster", hint="to remove a lost machine: plasma cluster leave NAME"
         )
     else:
-        _as_task(settings, name, lambda client: _remove_lost(client, name), "removed the lost machine")
+        remove = functools.partial(_remove_lost, name=name, accept_data_loss=accept_data_loss)
+        _as_task(settings, name, remove, "removed the lost machine")
     print_result({"name": name, "state": "left"}, settings.output, f"{name} has left the cluster")
 
 
@@ -133,22 +138,28 @@ async def _forget_roles(client: "Client", name: str) -> None:
     await forget_directories_of(client, name)
 
 
-async def _remove_lost(client: "Client", name: str) -> None:
+async def _remove_lost(client: "Client", name: str, *, accept_data_loss: bool) -> None:
     """Remove a permanently lost machine from the cluster."""
     from plasmacloud.cluster.leave import forget, leave_store
     from plasmacloud.cluster.members import list_machines
-    from plasmacloud.vmc.model.replica_status import read_replica_status
+    from plasmacloud.vmc.model.replica_status import replica_status_in
+    from plasmacloud.vmc.service.vms.live_inventory import read_cluster
 
     found = {machine.name: machine for machine in await list_machines(client)}
     if name not in found:
         raise ConfigError(f"machine {name!r} does not exist", hint=f"known machines: {', '.join(found)}")
     if found[name].status is not None:
         raise PlasmaError(f"{name} is still running", hint="run `plasma cluster leave` on that machine")
+    places = replica_status_in((await read_cluster(client, raw=True)).view, with_trash=True)
+    stranded = places.stranded_on(name)
+    if stranded and not accept_data_loss:
+        raise PlasmaError(
+            f"{name} has data that no online machine has, so it was not removed: {', '.join(stranded)}",
+            hint=f"start {name} again; if it is permanently lost, pass --accept-data-loss",
+        )
     await _forget_roles(client, name)
     await forget(client, name)
     if await leave_store(client, name) and not found[name].witness:
         say(f"{name} may have a copy of the CA's key, which can sign certificates for any user: wipe its disks")
-    places = await read_replica_status(client)
-    for disk, copies in sorted(places.copies.items()):
-        if copies.server not in places.servers and not (copies.in_sync or copies.backend):
-            say(f"{disk}: {places.say(copies)}", color="yellow")
+    for disk in stranded:
+        say(f"{disk}: {places.say(places.copies[disk])}", color="yellow")

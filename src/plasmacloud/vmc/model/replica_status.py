@@ -108,6 +108,15 @@ class ReplicaStatus(msgspec.Struct, frozen=True):
             places = min(places, {ip_of(it.address) or it.name for it in sources}, key=len)
         return len(places) > 1 and (copies.server in self.servers or bool(copies.backend)) and not copies.awaited
 
+    def stranded_on(self, machine: str) -> list[str]:
+        """Return the disks of which an offline machine has writes that no online server has. This needs `offline`."""
+        servers = {name for name, server in self.offline.items() if server.host == machine}
+        return sorted(
+            disk
+            for disk, copies in self.copies.items()
+            if servers.intersection(copies.diverged if self.sources(copies) else (*copies.complete, *copies.diverged))
+        )
+
     def resync(self, copies: Copies) -> ResyncProgress | None:
         """Return the progress of the disk's resync, if its primary reports one."""
         primary = self.servers.get(copies.server)
