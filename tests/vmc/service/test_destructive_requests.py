@@ -27,6 +27,7 @@ from virtual_cloud import (
 )
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.files.free_space import Fullness
 from plasmacloud.identity.actor import UNRESTRICTED
 from plasmacloud.sim.cloud.store import STORE_ID
 from plasmacloud.vmc.ec2 import retained_volumes, snapshots, termination, volumes
@@ -38,6 +39,7 @@ from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.bad_blocks import Resolution
 from plasmacloud.vmc.model.ceph_pools import CEPH_POOLS
 from plasmacloud.vmc.model.devices import Devices, Disk, GuestStatus, Plugged
+from plasmacloud.vmc.model.drives import FileSystemUsage
 from plasmacloud.vmc.model.ec2_keys import instance_id, prefix_of
 from plasmacloud.vmc.model.hardware import FIRST_WITH_HOT_PLUG
 from plasmacloud.vmc.model.known_servers import KnownServer
@@ -58,7 +60,7 @@ from plasmacloud.vmc.model.records import (
 from plasmacloud.vmc.model.site_roles import Role, SiteLink
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, snapshot_image
 from plasmacloud.vmc.model.storage_records import DiskServer
-from plasmacloud.vmc.model.trash import is_trashed
+from plasmacloud.vmc.model.trash import TRASH, is_trashed
 from plasmacloud.vmc.model.vm_definitions import ORPHANS, Orphan, VmDefinition
 from plasmacloud.vmc.service import hosts, vm_devices, vms
 from plasmacloud.vmc.service.adoption import adopt_disk
@@ -91,6 +93,10 @@ attach = edit(SPEC_KEY, devices=WITH_DISK)
 take_snapshot = write(SNAPSHOT.key, SNAPSHOT)
 remove_disk = erase(OWNER_KEY, EXPORT_KEY, COPIES_KEY)
 host_returns = write(ALIVE + "h1", {"incarnation": "1"})
+NEARLY_FULL = FileSystemUsage(
+    mount="/", level=Fullness.NEARFULL, free_bytes=5, total_bytes=100, margins={}, replicas={SPEC.disk: 1}
+)
+fill_drive = edit(records.SERVERS + "default/b", file_systems=[NEARLY_FULL])
 KNOWN_B = KnownServer(DiskServer(name="b", pool="default", address="b:1", host="b"))
 power_off_b = both(erase(records.SERVERS + "default/b"), write(KNOWN_B.key, KNOWN_B))
 drop_secondary = edit(COPIES_KEY, replica="", in_sync=False)
@@ -405,6 +411,9 @@ REQUESTS |= {
         setup=(attach, write(VOLUME_KEY, Record(vm=UUID, disk="data", device="/dev/sdb"))),
         before={"a snapshot": take_snapshot, "a retained volume": keep_volume, **GUESTS, **READ_ONLY},
         until_commit={"a detachment": edit(SPEC_KEY, devices={}), "protection": protect},
+    ),
+    "EC2: terminate into the trash": Guarded(
+        terminate, lambda cloud: cloud.keys(TRASH), before={"a nearly full drive": fill_drive}
     ),
     "EC2: terminate but keep a volume": Guarded(
         terminate,

@@ -1,5 +1,6 @@
 """TerminateInstances: stops each VM, and stores the wish that `controller.termination` completes."""
 
+from collections.abc import Sequence
 from typing import Final
 
 import msgspec
@@ -23,7 +24,9 @@ from plasmacloud.vmc.ec2.view import Instance, find
 from plasmacloud.vmc.model.records import Owner, VmSpec
 from plasmacloud.vmc.model.store_identity import read_store_id
 from plasmacloud.vmc.service import vms
-from plasmacloud.vmc.service.vms.errors import check_writable, refuse_if_protected
+from plasmacloud.vmc.service.vms.deletion import check_trash_space
+from plasmacloud.vmc.service.vms.errors import PURGE, check_writable, refuse_if_protected
+from plasmacloud.vmc.service.vms.live_inventory import read_cluster
 from plasmacloud.vmc.tasks.goals import record_vm_request
 
 _NAME_S: Final = 30.0
@@ -53,6 +56,7 @@ async def terminate_instances(call: Call, asked: TerminateInstances) -> Document
     alive = [instance for instance in instances if not instance.spec.deleted]
     for instance in alive:
         _refuse_data_loss(call, instance)
+    await _require_trash_space(call, [instance.spec for instance in alive if not instance.is_terminating])
     for instance in alive:
         await _terminate(call, instance, wishes[instance.id], power_off=asked.skip_os_shutdown)
     before = {instance.id: instance_state(instance) for instance in instances}
@@ -77,6 +81,14 @@ def _refuse_data_loss(call: Call, instance: Instance) -> None:
             f"terminating {instance.id} would also delete {', '.join(kept)}, because snapshots cannot "
             "outlive their instance; delete them first",
         )
+
+
+async def _require_trash_space(call: Call, specs: Sequence[VmSpec]) -> None:
+    """Raise `CannotUndo` if the trash would give up a VM at once. Without a trash, nobody expects an undo."""
+    if specs and await allows(call.client, "trash"):
+        replicas = (await read_cluster(call.client)).replicas
+        for spec in specs:
+            check_trash_space(replicas, spec, f"`plasma vm delete {spec.name} --force {PURGE}`")
 
 
 def _wish(call: Call, instance: Instance) -> Termination:
