@@ -7,8 +7,9 @@ from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
+from replica_rig import flip
 
-from plasmacloud.vmc.model.live_restores import ARRIVALS, LiveRestore, parse_live_restore
+from plasmacloud.vmc.model.live_restores import ARRIVALS, VERIFY, LiveRestore, parse_live_restore
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.storage.builtin.decisions.state import Commit, OpenArrivals, ReplicaState
@@ -140,6 +141,25 @@ def test_restore_in_place_needs_only_the_chunks_written_since_the_backup(tmp_pat
     arrivals.fill("", [(64 * KIB, 64 * KIB)], None)
     assert arrivals.state == disk.load().state == ""
     assert disk.root.read(63 * KIB, 2 * KIB) == b"o" * KIB + bytes(KIB)
+
+
+@pytest.mark.parametrize(("suffix", "needed"), [(VERIFY, [(129 * MIB, 64 * KIB)]), ("", [])])
+def test_restore_in_place_fetches_an_unchanged_block_that_is_damaged_unless_the_disk_is_trusted(
+    tmp_path, suffix, needed
+):
+    disk = Disk(tmp_path, 256 * MIB)
+    disk.root.write(128 * MIB, 2 * MIB, b"o" * 2 * MIB)
+    disk.group.checkpoint()
+    flip(disk.root.path, 129 * MIB + 5000)
+    arrivals, missing, offset = disk.begin(f"{disk.root.checkpoints()[-1]:016x}{suffix}"), [], 0
+    while offset < disk.size_bytes:
+        ranges, offset = arrivals.list_missing("", offset, disk.size_bytes, is_empty=False)
+        missing += ranges
+    assert missing == needed
+    if needed:
+        arrivals.fill("", needed, b"o" * 64 * KIB)
+        assert disk.root.read(128 * MIB, 2 * MIB) == b"o" * 2 * MIB
+    assert arrivals.state == ""
 
 
 @pytest.mark.parametrize("size_bytes", [1024 * MIB, 4 * TIB])

@@ -61,7 +61,9 @@ async def restore_in_place(
         task.result, say = f"restored {f'the disk {disk}' if disk else 'its disks'} in place", task.tee(say)
         if live is not None:
             task.result = "began a live restore in place"
-            requested = await live.overwrite(spec, upload.reader.manifest, volumes, upload.tls, undo=undo)
+            requested = await live.overwrite(
+                spec, upload.reader.manifest, volumes, upload.tls, undo=undo, verify=verify
+            )
         else:
             differences = await find_differences(client, upload.tls, spec, upload.reader, volumes, verify, say)
             uploaded = upload.as_snapshot_of(spec, {volume: volume for volume in volumes}, differences)

@@ -15,7 +15,7 @@ from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, Txn
 from plasmacloud.vmc.model.admission import BLANK
 from plasmacloud.vmc.model.devices import ROOT_DISK
-from plasmacloud.vmc.model.live_restores import ARRIVALS, STILL_RESTORING, LiveRestore, parse_live_restore
+from plasmacloud.vmc.model.live_restores import ARRIVALS, STILL_RESTORING, VERIFY, LiveRestore, parse_live_restore
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.snapshots import next_rollback
 from plasmacloud.vmc.model.space_ledger import SpaceLedger
@@ -83,8 +83,12 @@ class LiveSource:
         tls: TlsFiles | None = None,
         *,
         undo: bool = True,
+        verify: bool = True,
     ) -> VmSpec:
-        """Request the restore of these volumes of a stopped VM and its start, and return the new spec."""
+        """Request the restore of these volumes of a stopped VM and its start, and return the new spec.
+
+        With ``verify``, a block that has not changed since the backup is kept only if it matches its checksum.
+        """
         _, copies = await find_copies(self._client, spec)
         sizes, deleted = copies.sizes, {it.name for it in spec.volumes if it.deleted}
         names = [it for it in volumes if it not in deleted and sizes.get(it, -1) >= manifest.files[it].size_bytes]
@@ -94,7 +98,9 @@ class LiveSource:
             for name in sorted((sizes.keys() & earlier.volumes) - {*names, *deleted}):
                 problem = f"the disk {name or ROOT_DISK} of {spec.name} {STILL_RESTORING}"
                 raise ConfigError(problem, hint="wait for that to finish, or restore that disk too")
-        source, hold = await self._prepare(spec, manifest, names, checkpoint_of(manifest, spec))
+        if (checkpoint := checkpoint_of(manifest, spec)) and verify:
+            checkpoint += VERIFY
+        source, hold = await self._prepare(spec, manifest, names, checkpoint)
 
         data = {name: manifest.files[name].data_bytes for name in names}
 

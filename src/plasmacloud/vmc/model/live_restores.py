@@ -8,6 +8,8 @@ ARRIVALS: Final = "0-arrivals"
 """The hidden volume that lists the blocks which have arrived. A disk depends on its backup while it has this volume."""
 STILL_RESTORING: Final = "is still being restored from a backup"
 AWAITS_BACKUP: Final = "it is waiting for blocks from its backup"
+VERIFY: Final = "+verify"
+"""Follows a checkpoint if the unchanged blocks must be read. Release 0.7.0 then ignores it, and fetches all blocks."""
 _KIND: Final = "backup"
 
 
