@@ -60,7 +60,7 @@ from plasmacloud.vmc.model.records import (
 from plasmacloud.vmc.model.site_roles import Role, SiteLink
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, snapshot_image
 from plasmacloud.vmc.model.storage_records import DiskServer
-from plasmacloud.vmc.model.trash import TRASH, is_trashed
+from plasmacloud.vmc.model.trash import TRASH, is_trashed, is_undo
 from plasmacloud.vmc.model.vm_definitions import ORPHANS, Orphan, VmDefinition
 from plasmacloud.vmc.service import hosts, vm_devices, vms
 from plasmacloud.vmc.service.adoption import adopt_disk
@@ -456,12 +456,15 @@ REQUESTS |= {
     ),
     "EC2: delete a snapshot": Guarded(
         ec2(snapshots.delete_snapshot, snapshots.DeleteSnapshot(snapshot_id="snap-1")),
-        has(SNAPSHOT.key, deleted=True),
+        lambda cloud: is_undo(cloud.read(SNAPSHOT.key)["name"]),
         setup=(
             write(SNAPSHOT.key, replace(SNAPSHOT, name="snap-1")),
             write(prefix_of("default") + "snap-1", Record(vm=UUID)),
         ),
-        before={"a volume that will be created from it": write(VOLUME_KEY, Record(snapshot="snap-1"))},
+        before={
+            "a volume that will be created from it": write(VOLUME_KEY, Record(snapshot="snap-1")),
+            "a nearly full drive": fill_drive,
+        },
     ),
 }
 

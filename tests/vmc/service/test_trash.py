@@ -46,6 +46,7 @@ from plasmacloud.vmc.service import trash, vm_devices, vms
 from plasmacloud.vmc.service.ceph_pools import remove_pool
 from plasmacloud.vmc.service.snapshots.operations import list_snapshots
 from plasmacloud.vmc.service.snapshots.rollback import request_rollback
+from plasmacloud.vmc.service.snapshots.undo import trash_snapshot
 from plasmacloud.vmc.service.vms.errors import CannotUndo
 from plasmacloud.vmc.storage.shared.disks.placement_rebalance import read_placement
 from support.virtual_time import in_virtual_time
@@ -238,6 +239,22 @@ async def test_a_request_that_could_not_be_undone_needs_consent(name, obstacles)
     assert (cloud.spec, len(await list_snapshots(cloud, "web")), await trash.read_trash(cloud)) == (SPEC, 1, [])
     await REQUESTS[name](cloud, True)
     assert cloud.spec != SPEC
+
+
+@in_virtual_time
+async def test_a_deleted_snapshot_is_kept_for_a_day_from_its_deletion():
+    with pytest.raises(CannotUndo):
+        await trash_snapshot(VirtualCloud(take_snapshot, fill_drive), "web", "nightly", "--purge")
+    cloud = VirtualCloud(take_snapshot)
+    await trash_snapshot(cloud, "web", "nightly", "--purge")
+    (kept,) = await list_snapshots(cloud, "web")
+    assert (kept.name[:5], kept.created_ns, kept.description) == ("undo~", 0, "the deleted snapshot nightly")
+    expiry, now_ns = TrashExpiry(cloud), time.time_ns()
+    assert now_ns < kept.expires_ns <= now_ns + KEEP_NS
+    for at_ns, is_deleted in ((now_ns, False), (now_ns + KEEP_NS + 1, True)):
+        for now_s in (0, OVERDUE_S):
+            await expiry.step(await read_prefixes(cloud, SNAPSHOTS), [], at_ns, now_s)
+        assert cloud.read(SNAPSHOT.key, Snapshot).deleted == is_deleted
 
 
 @pytest.mark.parametrize("is_store_restored", [False, True])

@@ -115,9 +115,12 @@ def test_a_snapshot_is_one_moment_of_all_volumes_and_survives_its_primary(store,
                     tolerate=FileNotFoundError,
                     explain=third.log,
                 )
-                assert (await plasma(first, "vm", "snapshot", "delete", "web", "one")).exit_code == 0
+                deleted = await plasma(first, "vm", "snapshot", "delete", "web", "one")
+                assert deleted.exit_code == 0
                 listed = json.loads((await plasma(first, "vm", "snapshot", "list", "web", "-o", "json")).stdout)
                 assert [(each["name"], each["state"]) for each in listed] == [("two", "ready")]
+                kept = deleted.stderr.partition("is kept for a day as ")[2].split()[0]
+                assert (await plasma(first, "vm", "snapshot", "delete", "web", kept)).exit_code == 0
                 await wait_until_async(
                     lambda: len(saved(third)) == len(saved(second)) == 2, tolerate=FileNotFoundError, explain=third.log
                 )

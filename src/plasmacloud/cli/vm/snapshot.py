@@ -11,7 +11,7 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.units import format_duration, format_size
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
-from plasmacloud.cli.common.confirmation import confirm_loss, yes_option
+from plasmacloud.cli.common.confirmation import yes_option
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.output import Columns, format_time, print_listing, print_result, safe
@@ -21,7 +21,7 @@ from plasmacloud.cli.storage.transfer_progress import TransferProgress
 from plasmacloud.cli.vm import losses
 from plasmacloud.cli.vm.options import vm_argument
 from plasmacloud.cli.vm.progress import follow
-from plasmacloud.cli.vm.undo import asking_if_permanent, confirm_undoable, no_undo_option
+from plasmacloud.cli.vm.undo import asking_if_permanent, confirm_undoable, no_undo_option, purge_option
 from plasmacloud.identity.api_paths import at
 
 if TYPE_CHECKING:
@@ -113,17 +113,12 @@ def rollback(
     its data. Once requested, a rollback is finished even if this command or a storage server dies.
     """
 
-    async def undo_snapshots(cloud: "Cloud") -> list[str]:
-        with contextlib.suppress(PlasmaError):  # The request reports what is wrong.
-            return [it.name for it in await cloud.snapshots(vm) if it.expires_ns]
-        return []
-
     async def work(cloud: "Cloud", permanent: bool) -> bool:
-        before = await undo_snapshots(cloud)
+        before = await _undo_snapshots(cloud, vm)
         ordered = await cloud.roll_back(
             vm, name, within, lambda message: errors.say(safe(message)), no_undo=permanent, **flags
         )
-        for kept in (it for it in await undo_snapshots(cloud) if it not in before):
+        for kept in (it for it in await _undo_snapshots(cloud, vm) if it not in before):
             errors.say(safe(f"to undo this within a day, run: plasma vm snapshot rollback {vm} {kept}"))
         if ordered.running:
             await follow(cloud, vm, ordered, within)
@@ -149,27 +144,43 @@ def rollback(
 @snapshot.command(epilog=examples("plasma vm snapshot delete web1 before-upgrade"))
 @vm_argument
 @click.argument("name")
+@purge_option
 @yes_option
 @project_command("vm")
-def delete(settings: CloudSettings, vm: str, name: str, yes: bool) -> None:
-    """Permanently delete a snapshot. The VM, its other snapshots and its clones are unaffected."""
-    from plasmacloud.vmc.model.ceph_pools import FULL_POOL_REMEDY
+def delete(settings: CloudSettings, vm: str, name: str, purge: bool, yes: bool) -> None:
+    """Delete a snapshot. The VM, its other snapshots and its clones are unaffected.
 
-    async def run(cloud: "Cloud") -> bool:
-        await cloud.delete_snapshot(vm, name)
+    For a day, you can still clone it or roll back to it, under a name that begins with undo~. Deleting a snapshot with
+    such a name is permanent.
+    """
+    from plasmacloud.vmc.model.ceph_pools import FULL_POOL_REMEDY
+    from plasmacloud.vmc.model.trash import expires
+
+    async def run(cloud: "Cloud", permanent: bool) -> bool:
+        before = await _undo_snapshots(cloud, vm)
+        await cloud.delete_snapshot(vm, name, purge=permanent)
+        for kept in (it for it in await _undo_snapshots(cloud, vm) if it not in before):
+            errors.say(safe(f"the snapshot is kept for a day as {kept}"))
         with contextlib.suppress(PlasmaError, KeyError):  # The caller may have no permission to see the pool.
             inventory = await cloud.inventory()
             spec, owner = inventory.vms[vm].spec, inventory.vms[vm].owner
             return bool(spec and owner and owner.host and inventory.pools[spec.pool].full)
         return False
 
-    confirm_loss(settings, lambda cloud: losses.of_snapshot(cloud, vm, name), yes=yes)
+    purge = purge or expires(name)
+    confirm_undoable(settings, lambda cloud: losses.of_snapshot(cloud, vm, name), permanent=purge, yes=yes)
     result = {"vm": vm, "name": name, "state": "deleted"}
-    if settings.run(run):
+    if asking_if_permanent(lambda permanent: settings.run(lambda cloud: run(cloud, permanent)), permanent=purge):
         text = f"{vm}: the deletion of the snapshot {name} is pending, because the pool is full; {FULL_POOL_REMEDY}"
         print_result({**result, "pending": True}, settings.output, text)
     else:
         print_result(result, settings.output, f"{vm}: deleted the snapshot {name}")
+
+
+async def _undo_snapshots(cloud: "Cloud", vm: str) -> list[str]:
+    with contextlib.suppress(PlasmaError):  # The request reports what is wrong.
+        return [it.name for it in await cloud.snapshots(vm) if it.expires_ns]
+    return []
 
 
 def _expiry(status: "SnapshotStatus") -> str:

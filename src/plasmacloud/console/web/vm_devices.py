@@ -89,7 +89,7 @@ def snapshots_panel(scene: PageContext, vm: str) -> Markup:
         [
             each.name,
             components.moment(each.created_ns) if each.sizes else "being taken",
-            [each.description, " (expires ", components.moment(each.created_ns + KEEP_NS), ")"]
+            [each.description, " (expires ", components.moment(each.kept_since_ns + KEEP_NS), ")"]
             if expires(each.name)
             else each.description,
             actions(*(button(scene, f"vm snapshot {verb}", vm=vm, name=each.name) for verb in ("rollback", "delete"))),

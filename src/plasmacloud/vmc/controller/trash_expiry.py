@@ -77,7 +77,7 @@ def _kept_in(view: View, store_id: int) -> list[Kept]:
                 kept.append(Kept(key, entry.deleted_ns, spec.project, spec.pool, spec.disk, is_snapshot=False))
         elif snapshot := _expiring(stored):
             project = project_of(snapshot.disk.rpartition("-")[0])
-            kept.append(Kept(key, snapshot.created_ns, project, snapshot.pool, snapshot.disk, is_snapshot=True))
+            kept.append(Kept(key, snapshot.kept_since_ns, project, snapshot.pool, snapshot.disk, is_snapshot=True))
     return kept
 
 

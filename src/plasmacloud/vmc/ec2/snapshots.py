@@ -21,6 +21,7 @@ from plasmacloud.vmc.ec2.volumes import in_gib
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service.snapshots import operations
+from plasmacloud.vmc.service.snapshots.undo import trash_snapshot
 
 _FILTERS: Final = filter_paths("snapshot-id volume-id volume-size status description owner-id encrypted")
 
@@ -120,7 +121,8 @@ async def delete_snapshot(call: Call, asked: DeleteSnapshot) -> Document:
         if volume.disk is None and view.record(volume_id).snapshot == name:
             raise Ec2Error("InvalidSnapshot.InUse", f"{volume_id} gets its data from {name} when it is first attached")
     if stored is not None:
-        await operations.delete_snapshot(call.client, instance.name, stored.name)
+        purge = f"`plasma vm snapshot delete {instance.name} {stored.name} --purge`"
+        await trash_snapshot(call.client, instance.name, stored.name, purge)
     await call.client.txn(call.storing({name: None}))
     await delete_empty_holders(call)
     return {"return": True}

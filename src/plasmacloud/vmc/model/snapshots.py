@@ -46,6 +46,12 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     created_ns: int = 0
     bad_ranges: dict[str, list[tuple[int, int]]] = {}  # by volume: the first offsets and lengths that it lacks
     single_use: bool = False  # only the taker stores it, and its files become a clone's volumes or an image
+    trashed_ns: int = 0  # when a user deleted it, and it became a snapshot that expires
+
+    @property
+    def kept_since_ns(self) -> int:
+        """The time from which the trash counts, if this snapshot expires."""
+        return self.trashed_ns or self.created_ns
 
     @property
     def key(self) -> str:

@@ -1,8 +1,8 @@
-"""The trash: deleted VMs and disks, and the states before rollbacks, which are all kept for a day. This is pure.
+"""The trash: deleted VMs, disks and snapshots, and the states before rollbacks, all kept for a day. This is pure.
 
 Nothing here is new to a pool. A deleted VM is a stopped VM that has been renamed into a reserved project and has left
 its networks. `InventoryReader` and `replica_status_in` omit such VMs unless the reader manages disks, so no other code
-knows about them. A deleted disk, and the state before a rollback, are snapshots with a reserved name.
+knows about them. A deleted disk or snapshot, and the state before a rollback, are snapshots with a reserved name.
 """
 
 import secrets
@@ -71,7 +71,7 @@ def _stamp() -> str:
 
 
 def is_undo(snapshot_name: str) -> bool:
-    """Return whether a snapshot has the state before a rollback or a restore in place."""
+    """Return whether a snapshot was deleted, or has the state before a rollback or a restore in place."""
     return snapshot_name.startswith(_UNDO)
 
 

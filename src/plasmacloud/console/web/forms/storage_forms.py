@@ -206,10 +206,10 @@ _SNAPSHOTS: Final = (
         command="vm snapshot delete",
         button="Delete",
         title="Delete the snapshot {name} of {vm}",
-        warning="The snapshot is permanently deleted. The VM and its clones are not affected.",
+        warning="This deletes the snapshot. It is kept for a day as undo~…, unless it already has such a name.",
         action="vm.delete-snapshot",
         route="DELETE /v1/vms/{vm}/snapshots/{name}",
-        fields=(_VM, _PART),
+        fields=(_VM, _PART, PURGE),
         done="Deleted the snapshot {name}",
     ),
 )

@@ -82,7 +82,7 @@ def check_movable(view: View, placement: Placement, vm: Vm, pool: str) -> None:
         raise vms.VmRuns(f"{name} is not stopped, so it has not been moved", hint=f"stop it: `plasma vm stop {name}`")
     snapshots = decode_snapshots(kv for key, kv in view.items() if key.startswith(snapshot_prefix(vm.spec)))
     if kept := ", ".join(snapshot.name for snapshot in snapshots if not snapshot.deleted):
-        hint = f"delete them with `plasma vm snapshot delete {name} NAME`; to keep one, clone it first"
+        hint = f"delete them with `plasma vm snapshot delete {name} NAME --purge`; to keep one, clone it first"
         raise vms.VmError(f"{name} has snapshots, which cannot move to another pool: {kept}", hint=hint)
     if (copies := placement.copies_of(name)) is not None and copies.diverged:
         raise vms.VmError(f"{name} has a diverged replica, which a move would delete", hint=f"plasma vm show {name}")

@@ -68,7 +68,7 @@ class SnapshotStatus(msgspec.Struct, frozen=True, kw_only=True):
     bad_ranges: dict[str, list[tuple[int, int]]] = {}
     """The offsets and lengths of up to 100 bad ranges of each disk that are not repaired yet."""
     expires_ns: int | None = None
-    """Set for the state before a rollback or a restore in place, which is deleted then, or if space runs out."""
+    """Set for a deleted snapshot, and for the state before a rollback or restore. It goes earlier if space runs out."""
 
 
 def no_progress(_done_bytes: int, _total_bytes: int) -> None:
@@ -111,7 +111,7 @@ async def status_of(client: "Client", spec: VmSpec, snapshot: Snapshot) -> Snaps
         disks={volume or ROOT_DISK: size_bytes for volume, size_bytes in snapshot.sizes.items()},
         servers=snapshot.holders,
         bad_ranges={volume or ROOT_DISK: ranges for volume, ranges in snapshot.bad_ranges.items()},
-        expires_ns=snapshot.created_ns + KEEP_NS if expires(snapshot.name) else None,
+        expires_ns=snapshot.kept_since_ns + KEEP_NS if expires(snapshot.name) else None,
     )
 
 
@@ -222,7 +222,7 @@ async def snapshot_or_now(
 
 
 async def delete_snapshot(client: "Client", vm: str, name: str) -> None:
-    """Delete a snapshot. Its files stay until no clone or rollback needs them. Raises `VmError`."""
+    """Permanently delete a snapshot. Its files stay until no clone or rollback needs them. Raises `VmError`."""
     spec, _ = await read_spec(client, vm)
     await discard_snapshot(client, (await find_snapshot(client, spec, name, usable=False)).key)
 

@@ -5,17 +5,22 @@ import time
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
+
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.base.waiting import Polling
 from plasmacloud.client import ClientError
 from plasmacloud.vmc.model.live_restores import ARRIVALS, STILL_RESTORING
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.snapshots import Snapshot
-from plasmacloud.vmc.service.snapshots.operations import discard_snapshot, ensure_snapshot, find_snapshot
+from plasmacloud.vmc.model.trash import expires, undo_snapshot_name
+from plasmacloud.vmc.service.snapshots.operations import discard_snapshot, ensure_snapshot, find_snapshot, read_spec
 from plasmacloud.vmc.service.vms.deletion import check_trash_space
 from plasmacloud.vmc.service.vms.errors import CannotUndo
 from plasmacloud.vmc.service.vms.live_inventory import read_cluster
+from plasmacloud.vmc.storage.shared.disks.temporary_snapshots import lease_of
 from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
+from plasmacloud.vmc.storage.shared.images.snapshot_records import amend_snapshot
 
 if TYPE_CHECKING:
     from plasmacloud.base.tls import TlsFiles
@@ -32,6 +37,22 @@ async def check_undo(client: "Client", spec: VmSpec, option: str) -> None:
     if (copies := replicas.copies.get(spec.disk)) is not None and ARRIVALS in copies.volumes:
         raise CannotUndo(spec.name, f"it {STILL_RESTORING}", option)
     check_trash_space(replicas, spec, option)
+
+
+async def trash_snapshot(client: "Client", vm: str, name: str, option: str) -> None:
+    """Delete a snapshot by turning it into one that expires. Raises `VmError`; ``option`` deletes it permanently.
+
+    One that has no data, is temporary, or already belongs to the trash is deleted at once.
+    """
+    spec, _ = await read_spec(client, vm)
+    snapshot = await find_snapshot(client, spec, name, usable=False)
+    if not snapshot.holders or lease_of(name) or expires(name):
+        await discard_snapshot(client, snapshot.key)
+        return
+    check_trash_space((await read_cluster(client)).replicas, spec, option)
+    description = ": ".join(filter(None, (f"the deleted snapshot {name}", snapshot.description)))
+    changes = {"name": undo_snapshot_name(), "description": description, "trashed_ns": time.time_ns()}
+    await amend_snapshot(client, snapshot.key, lambda it: replace(it, **changes) if it.name == name else it)
 
 
 @contextlib.asynccontextmanager

@@ -23,9 +23,8 @@ class SnapshotOperations(CloudAccess):
 
         return await self._api.get(at("vms", vm, "snapshots"), list[SnapshotStatus], {"undo": undo})
 
-    async def delete_snapshot(self, vm: str, name: str) -> None:
-
-        await self._api.call("DELETE", at("vms", vm, "snapshots", name), object)
+    async def delete_snapshot(self, vm: str, name: str, *, purge: bool) -> None:
+        await self._api.call("DELETE", at("vms", vm, "snapshots", name), object, query={"purge": purge})
 
     async def clone(self, vm: str, name: str, snapshot: str, warn: Say, progress: Progress, *, running: bool) -> VmSpec:
 

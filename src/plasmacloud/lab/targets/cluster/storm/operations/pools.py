@@ -22,7 +22,7 @@ async def move_disks(storm: Storm, step: Step) -> None:
     for name in storm.facts.names(f"vm/{step.vm}/snapshot"):
         await change(storm, f"DELETE /v1/vms/{step.vm}/snapshots/{name}", None, {f"vm/{step.vm}/snapshot/{name}": None})
         disk.snapshots.pop(name, None)
-    for expiring in await storm.get(f"/v1/vms/{step.vm}/snapshots"):
+    for expiring in await storm.get(f"/v1/vms/{step.vm}/snapshots?undo=true"):
         await change(storm, f"DELETE /v1/vms/{step.vm}/snapshots/{expiring['name']}")
     await ensure_stopped(storm, step)
     storm.causes.moved.add(disk.uuid)

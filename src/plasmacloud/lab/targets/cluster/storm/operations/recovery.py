@@ -198,7 +198,7 @@ async def _accept_restored_settings(storm: Storm, latest: dict[str, Replicas], n
             continue
         storm.disks[vm["name"]], disk.snapshots = disk, {}
         for snapshot in await storm.get(f"{path}/snapshots"):
-            await insist(storm, f"DELETE {path}/snapshots/{snapshot['name']}")
+            await insist(storm, f"DELETE {path}/snapshots/{snapshot['name']}?purge=true")
     await heal(storm)
     for name in sorted(networks.keys() - await _read_networks(storm)):
         await insist(storm, f"PUT /v1/networks/{name}?trial=0", networks[name])

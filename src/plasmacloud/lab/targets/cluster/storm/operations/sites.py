@@ -147,7 +147,7 @@ async def _discard_unsent(storm: Storm, vm: str, unsent: Capture) -> None:
     storm.journal.check("data/fenced", "" if len(saved) == 1 else f"the demotion of {vm} took {len(saved)} snapshots")
     for snapshot in saved:
         await storm.require("data/unreadable", unreadable)
-        await demand(storm, f"DELETE /v1/vms/{vm}/snapshots/{snapshot}")
+        await demand(storm, f"DELETE /v1/vms/{vm}/snapshots/{snapshot}?purge=true")
 
 
 @operation("POST /v1/site/rehearsal", "DELETE /v1/site/rehearsal", slow=True, staged=True)
