@@ -68,6 +68,15 @@ def test_a_person_can_decline_a_change_that_renames_disks(kv, store, monkeypatch
         assert client.get(VMS + "old").first.value != record
 
 
+@pytest.mark.parametrize(("typed", "flags", "asks"), [(True, [], True), (True, ["--yes"], False), (False, [], False)])
+def test_a_person_is_asked_before_a_file_resets_what_it_omits(kv, wanted, monkeypatch, tmp_path, typed, flags, asks):
+    monkeypatch.setattr("plasmacloud.cli.common.confirmation.seems_typed", lambda: typed)
+    (file := tmp_path / "vms.toml").write_text('[vm.web]\nimage = "ticker"\nrunning = false\n')
+    result = kv("vm", "apply", file, *flags, input="n\n")
+    assert ("the file omits: after of web. Continue?" in result.stderr) == asks
+    assert kv.json("vm", "show", "web")["after"] == (["db"] if asks else []), result.stderr
+
+
 @pytest.mark.usefixtures("wanted")
 @pytest.mark.parametrize("typed", [True, False])
 def test_pruning_asks_by_the_same_rule(kv, monkeypatch, tmp_path, typed):

@@ -9,6 +9,7 @@ from plasmacloud.base.files.text_file import read_text_file
 from plasmacloud.base.units import format_size
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
+from plasmacloud.cli.common.confirmation import confirm, should_ask, yes_option
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, safe
 from plasmacloud.cli.vm.progress import warn_of_risk
@@ -28,8 +29,9 @@ if TYPE_CHECKING:
 )
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, allow_dash=True, path_type=Path))
 @click.option("--dry-run", is_flag=True, help="Only show what would be done.")
+@yes_option
 @project_command()
-def apply(settings: CloudSettings, file: Path, dry_run: bool) -> None:
+def apply(settings: CloudSettings, file: Path, dry_run: bool, yes: bool) -> None:
     """Create the VMs that FILE describes, and update existing VMs that differ from it.
 
     VMs that are not in FILE are left alone. FILE is TOML, or YAML with the same keys if its name ends in .yaml:
@@ -61,8 +63,9 @@ def apply(settings: CloudSettings, file: Path, dry_run: bool) -> None:
 
     Each comment begins with the default value. The manual's page "VM settings" has all keys. Nothing is changed
     unless the whole file is acceptable. Some keys, such as memory, are reset to their defaults if the file omits them;
-    the command names each reset, also with --dry-run.
+    the command names each reset, also with --dry-run, and at a terminal it asks first.
     """
+    from plasmacloud.vmc.service.apply import Action, plan
     from plasmacloud.vmc.service.spec_file import read_descriptions
 
     in_file = read_descriptions(read_text_file(file), "stdin" if str(file) == "-" else str(file))
@@ -72,9 +75,12 @@ def apply(settings: CloudSettings, file: Path, dry_run: bool) -> None:
     def resets(step: "Step") -> list[str]:
         return in_file.resets(names_in_file[step.vm], step.changes)
 
-    async def work(cloud: "Cloud") -> "list[Step]":
-        from plasmacloud.vmc.service.apply import Action, plan
+    async def omissions(cloud: "Cloud") -> str:
+        steps = plan(described, await cloud.inventory())
+        lost = {it.vm: resets(it) + in_file.dropped_cloud_init(names_in_file[it.vm], it.changes) for it in steps}
+        return "; ".join(f"{', '.join(keys)} of {vm}" for vm, keys in lost.items() if keys)
 
+    async def work(cloud: "Cloud") -> "list[Step]":
         steps = list(plan(described, await cloud.inventory()))
         await cloud.check_steps(steps, errors.say)
         for step in steps:
@@ -91,6 +97,8 @@ def apply(settings: CloudSettings, file: Path, dry_run: bool) -> None:
             await warn_of_risk(cloud)
         return steps
 
+    if not dry_run and should_ask(yes=yes) and (omitted := settings.run(omissions)):
+        confirm(safe(f"This resets the settings that the file omits: {omitted}. Continue?"))
     settings.share_reads()
     steps = settings.run(work)
     if settings.output != "table":
