@@ -1,5 +1,6 @@
 """Which release a machine may run, and how its supervisor gets there."""
 
+import asyncio
 import contextlib
 import signal
 import subprocess
@@ -8,17 +9,21 @@ import venv
 
 import pytest
 
-from plasmacloud.base.release_levels import LEVEL, PREVIOUS_LEVEL
+from plasmacloud.base.release_levels import LEVEL, PREVIOUS_LEVEL, release_of
 from plasmacloud.cluster.join.admission import PROTOCOL, JoinRequest, Refused, decide
 from plasmacloud.cluster.records import TokenRecord
-from plasmacloud.cluster.registration import Machine
+from plasmacloud.cluster.registration import Machine, keep_release_level
+from plasmacloud.cluster.seen_level import read_seen_level
 from plasmacloud.cluster.supervisor.forced_restart import restart_supervisor
 from plasmacloud.cluster.supervisor.machine_state import OWN_LOCK, MachineState, write_state
 from plasmacloud.cluster.supervisor.release_switch import ReleaseSwitch
 from plasmacloud.cluster.supervisor.releases import Release, accept
 from plasmacloud.cluster.supervisor.supervisor_locks import TRIAL, hold
+from plasmacloud.control.cluster_level import HOLD_KEY, LEVEL_KEY
 from plasmacloud.operations.maintenance.machine import NotNow
-from plasmacloud.operations.maintenance.upgrade_path import check_path
+from plasmacloud.operations.maintenance.upgrade_path import check_path, require_path
+from support.memory_store import VirtualClient
+from support.virtual_time import in_virtual_time
 
 
 def release(path, version):
@@ -51,6 +56,27 @@ def release(path, version):
 def test_a_machine_switches_only_to_an_adjacent_release_at_or_above_the_level(target, level, running, reason):
     with pytest.raises(NotNow, match=reason) if reason else contextlib.nullcontext():
         check_path(target, level, {"n2": running})
+
+
+@in_virtual_time
+async def test_a_machine_does_not_go_back_when_a_restored_store_has_forgotten_the_level(tmp_path, monkeypatch):
+    async def at_once(function, *arguments):
+        return function(*arguments)
+
+    monkeypatch.setattr(asyncio, "to_thread", at_once)
+    client, previous = VirtualClient({LEVEL_KEY: PREVIOUS_LEVEL, HOLD_KEY: b""}), release_of(PREVIOUS_LEVEL)
+    machine = Machine(name="n1", url="", run_dir=tmp_path, pki=None)
+    keeping = asyncio.create_task(keep_release_level(client, machine))
+    await asyncio.sleep(100)
+    await require_path(client, previous, tmp_path)
+    for level in (LEVEL, PREVIOUS_LEVEL):
+        client.write(LEVEL_KEY, level)
+        await asyncio.sleep(100)
+    keeping.cancel()
+    assert read_seen_level(tmp_path) == LEVEL
+    with pytest.raises(NotNow, match="cannot go back"):
+        await require_path(client, previous, tmp_path)
+    await require_path(client, release_of(LEVEL), tmp_path)
 
 
 def test_the_previous_release_can_join_only_until_the_level_rises():

@@ -21,6 +21,7 @@ from plasmacloud.cluster.bootstrap import mark_restored
 from plasmacloud.cluster.endpoint_list import write_endpoints
 from plasmacloud.cluster.links.service import _write_addresses
 from plasmacloud.cluster.machine_file import write_machine
+from plasmacloud.cluster.seen_level import record_level
 from plasmacloud.cluster.supervisor import releases
 from plasmacloud.cluster.supervisor.halt import Halt, write_halt
 from plasmacloud.cluster.supervisor.supervisor import Supervisor
@@ -86,6 +87,7 @@ WRITERS = {
     "replaced drive": lambda root: accept_replacement(root / "pool"),
     "claimed replacement": lambda root: (accept_replacement(root), claim(root, "old", what="drive")),
     "release": lambda root: releases.accept(root, releases.Release("/opt/release")),
+    "release level": lambda root: record_level(root, 8),
     "unit drop-in": lambda root: systemd._write_if_changed(root / "unit.d" / "drop-in", "text"),
     "login": lambda _: write_credentials({"token": "secret"}),
     "audit head": lambda _: (write_credentials({}), _Memory().keep("log", "head")),

@@ -236,7 +236,7 @@ async def serve(client: Client, machine: Machine, access: Access, *, insecure: b
             asyncio.create_task(keep_address(client, machine)),
             asyncio.create_task(keep_leader_off_witness(client, machine)),
             asyncio.create_task(keep_link_peers(client, machine)),
-            asyncio.create_task(keep_release_level(client)),
+            asyncio.create_task(keep_release_level(client, machine)),
             asyncio.create_task(keep_store_members(client, machine)),
             asyncio.create_task(keep_roster(client, machine)),
             asyncio.create_task(keep_releasing_replicas(client, machine)),

@@ -33,6 +33,7 @@ from plasmacloud.cluster.membership.local_member import follow_assignment
 from plasmacloud.cluster.own_address import record_move
 from plasmacloud.cluster.records import MachineStatus
 from plasmacloud.cluster.replica_hold import release_when_back
+from plasmacloud.cluster.seen_level import record_level
 from plasmacloud.cluster.store_discovery import StoreDiscovery
 from plasmacloud.cluster.supervisor.machine_state import read_state
 from plasmacloud.cluster.supervisor.releases import release_in_force
@@ -164,9 +165,16 @@ async def keep_address(client: Client, machine: Machine) -> None:
         )
 
 
-async def keep_release_level(client: Client) -> None:
-    """Raise the cluster's release level when possible, until cancelled."""
-    await _persist("this machine's release does not fit the cluster", lambda: keep_level(client), _LOOK_S)
+async def keep_release_level(client: Client, machine: Machine) -> None:
+    """Raise the cluster's release level when possible, and remember it on this machine, until cancelled."""
+
+    async def remember(level: int) -> None:
+        try:
+            await asyncio.to_thread(record_level, machine.run_dir, level)
+        except OSError as error:
+            log.warning("cannot record the release level; retrying", problem=str(error))
+
+    await _persist("this machine's release does not fit the cluster", lambda: keep_level(client, remember), _LOOK_S)
 
 
 async def keep_link_peers(client: Client, machine: Machine) -> None:

@@ -208,7 +208,7 @@ def _check_upgrade_path(machine: "MachineConfig", file: Path) -> None:
 
         tls = None if machine.tls is None else ClientTls(machine.tls)
         async with Client(f"@{machine.endpoints_file}", tls=tls, timeout=_STORE_TIMEOUT_S) as client:
-            await require_path(client, __version__)
+            await require_path(client, __version__, machine.run_dir)
 
     state = None
     with contextlib.suppress(OSError):  # Any user may validate the file.

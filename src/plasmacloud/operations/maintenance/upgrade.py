@@ -98,7 +98,7 @@ class Upgrade:
     async def check(self) -> None:
         """Raise `NotNow` if the release may not run here, or if the machine cannot be taken down now."""
         site = self._site
-        await _insist(lambda: require_path(site.client, self._version))
+        await _insist(lambda: require_path(site.client, self._version, site.run_dir))
         for kv in (
             () if self._again or self._back else await _insist(lambda: site.client.get(self._rejections, prefix=True))
         ):

@@ -1,10 +1,12 @@
 """Which releases a machine may switch to: only adjacent ones run together, and none below the cluster's level."""
 
 from collections.abc import Mapping
+from pathlib import Path
 
 from plasmacloud.base.release_levels import level_of, release_of
 from plasmacloud.client import Client
 from plasmacloud.cluster.members import list_machines
+from plasmacloud.cluster.seen_level import read_seen_level
 from plasmacloud.control.cluster_level import read_stored_level
 from plasmacloud.operations.maintenance.machine import NotNow
 
@@ -32,7 +34,8 @@ def check_path(target: str, level: int, running: Mapping[str, str]) -> None:
         )
 
 
-async def require_path(client: Client, target: str) -> None:
-    """Apply `check_path` to the cluster. Raises `NotNow` or `ClientError`."""
+async def require_path(client: Client, target: str, run_dir: Path) -> None:
+    """Apply `check_path` to the cluster and the machine with this directory. Raises `NotNow` or `ClientError`."""
     running = {each.name: each.status.program for each in await list_machines(client) if each.status is not None}
-    check_path(target, await read_stored_level(client), running)
+    seen = read_seen_level(run_dir)  # After a restore of the store, only this shows which formats the drives have.
+    check_path(target, seen if seen > level_of(target) else await read_stored_level(client), running)
