@@ -26,8 +26,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--size", type=int, default=2048, metavar="MIB", help="the size of the disk, which is full")
     parser.add_argument("--directory", type=Path, help="where to put the data; it needs six times its size")
-    parser.add_argument("--only-live", action="store_true", help="measure only the live restores")
-    parser.add_argument("--only-files", action="store_true", help="measure only the restores of single files")
+    only = parser.add_mutually_exclusive_group().add_argument
+    only("--only-disks", action="store_true", help="measure only the backups and restores beside restic")
+    only("--only-live", action="store_true", help="measure only the live restores")
+    only("--only-files", action="store_true", help="measure only the restores of single files")
     arguments = parser.parse_args()
     if arguments.size < 10:
         parser.error("--size must be at least 10 MiB")
@@ -35,9 +37,9 @@ def main() -> None:
         raise BenchError("restic is not installed")
     if warning := busy_machine():
         print(warning)
-    if not arguments.only_live:
+    if not (arguments.only_live or arguments.only_disks):
         show_file_restores(arguments.directory, arguments.size)
-    if not arguments.only_files:
+    if not (arguments.only_files or arguments.only_disks):
         asyncio.run(show_live_restores(arguments.directory, arguments.size))
     if arguments.only_live or arguments.only_files:
         return

@@ -172,7 +172,7 @@ class RestoreInPlace(FirstBackup):
 
     scaled: ClassVar = {
         **FirstBackup.scaled,
-        f"{_BUILTIN}.snapshots.importing.SYNC_BYTES": 1,
+        "vmc.storage.shared.images.pipeline.SYNC_BYTES": 1,
         "vmc.service.snapshots.upload.SYNC_BYTES": 0,
     }
     runs_beside_guest = False
@@ -232,7 +232,7 @@ class RestoreInPlace(FirstBackup):
 class SnapshotCopy(Work):
     """The server has a replica of the disk, which supplies the blocks that the guest has not changed since."""
 
-    scaled: ClassVar = {f"{_BUILTIN}.files.sharing_copy.SYNC_BYTES": 1}
+    scaled: ClassVar = {"vmc.storage.shared.images.pipeline.SYNC_BYTES": 1}
 
     def __init__(self, trial):
         super().__init__(trial)
@@ -242,7 +242,7 @@ class SnapshotCopy(Work):
         self._original.begin(snapshot.id, DISK)
         with contextlib.closing(self.group.capture(NAMES, "", 0)) as moment:
             for name, path in self._original.allocate(snapshot.id, DISK, sizes).items():
-                moment.save(name, path)
+                asyncio.run(moment.save(name, path))
         self._original.publish(snapshot.id)
         trial.step_before(Connection, "send")
 

@@ -3,7 +3,6 @@
 import asyncio
 import os
 import shutil
-from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
@@ -13,7 +12,6 @@ from drive_rig import Server
 from plasmacloud.vmc.model.snapshots import new_snapshot_id
 from plasmacloud.vmc.service.snapshots import copies
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
-from plasmacloud.vmc.storage.builtin.files import sharing_copy
 from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
 from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, crc_path
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles, UploadState
@@ -22,7 +20,8 @@ from plasmacloud.vmc.storage.builtin.images.fetching import fetch_volume
 from plasmacloud.vmc.storage.builtin.integrity.stored_file import acceptance_path
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.builtin.snapshots.importing import _receive_volumes
-from plasmacloud.vmc.storage.shared.images import provisioning
+from plasmacloud.vmc.storage.shared.images import pipeline, provisioning
+from plasmacloud.vmc.storage.shared.images.protocol import WriteExtents
 from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, FileSource
 
 DATA = b"data" * 256
@@ -54,7 +53,7 @@ async def fetch(path):
 
 
 async def receive(path):
-    writes = [SimpleNamespace(volume="", extents=extents) for extents in ([(0, len(DATA))], [])]
+    writes = [WriteExtents(volume="", extents=extents) for extents in ([(0, len(DATA))], [])]
     session = AsyncMock(**{"receive.side_effect": writes, "receive_bytes.return_value": DATA})
     await _receive_volumes({"": path}, {"": len(DATA)}, session)
 
@@ -176,9 +175,13 @@ def test_an_exported_volume_survives(crashes, monkeypatch, source, kind):
 
 def test_a_recorded_upload_survives_a_power_cut_and_a_restart_with_its_data(crashes, monkeypatch):
     files, name, sizes = SnapshotFiles(crashes.root), "1" * 16, {"": 2 * len(DATA)}
-    writes = [SimpleNamespace(volume="", extents=[(offset, len(DATA))]) for offset in (0, len(DATA))]
-    session = AsyncMock(**{"receive.side_effect": [*writes, EOFError()], "receive_bytes.return_value": DATA})
-    monkeypatch.setattr("plasmacloud.vmc.storage.builtin.snapshots.importing.SYNC_BYTES", 1)
+    session = AsyncMock(
+        **{
+            "receive.side_effect": [WriteExtents(extents=((0, len(DATA)),)), EOFError()],
+            "receive_bytes.return_value": DATA,
+        }
+    )
+    monkeypatch.setattr(pipeline, "SYNC_BYTES", 1)
     monkeypatch.setattr(asyncio, "to_thread", AsyncMock(side_effect=lambda work, *args, **more: work(*args, **more)))
 
     def record(done_bytes):
@@ -200,7 +203,7 @@ def test_a_recorded_upload_survives_a_power_cut_and_a_restart_with_its_data(cras
 
 @pytest.mark.parametrize(("sync_bytes", "reads"), [(1, {0, 1, 2}), (1 << 20, {0, 2})])
 def test_a_fetch_continues_after_a_power_cut_with_what_is_durable(crashes, monkeypatch, sync_bytes, reads):
-    monkeypatch.setattr(sharing_copy, "SYNC_BYTES", sync_bytes)
+    monkeypatch.setattr(pipeline, "SYNC_BYTES", sync_bytes)
     block, path, fetched = 4 * DATA, crashes.root / "root.raw", set()
 
     def resume():

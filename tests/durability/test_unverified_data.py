@@ -149,10 +149,10 @@ async def test_a_backup_that_opens_a_volume_sees_its_mark(tmp_path):
             assert moment.unverified == {""}
 
 
-def save_snapshot(server):
+async def save_snapshot(server):
     (path := SnapshotFiles(server.pool.files.directory).path("0" * 16, "")).parent.mkdir(parents=True)
     with contextlib.closing(server.files.group.capture([""], "", 0)) as moment:
-        moment.save("", path)
+        await moment.save("", path)
     return path
 
 
@@ -166,7 +166,7 @@ async def roll_back(server, snapshot, checkpoint):
 async def test_a_rollback_replaces_the_damage_in_blocks_that_were_not_written(tmp_path):
     async with after_the_loss(tmp_path, RECORD, keeps_log=True) as (primary, intact):
         assert 7 in primary.files.group.volumes[""].checkpoints()
-        snapshot, primary.pool.stored = save_snapshot(intact), intact.pool.stored
+        snapshot, primary.pool.stored = await save_snapshot(intact), intact.pool.stored
         await roll_back(primary, snapshot, 7)
         assert contents(primary) == {OLD}
 
@@ -188,7 +188,7 @@ async def test_a_restore_in_place_compares_all_data_of_an_unverified_disk(unveri
 @asynchronous
 async def test_a_snapshot_passes_the_mark_on_to_clones_copies_and_rolled_back_replicas(tmp_path):
     async with after_the_loss(tmp_path, IN_SYNC) as (primary, intact):
-        snapshot = save_snapshot(primary)
+        snapshot = await save_snapshot(primary)
         await primary.pool.make_volume(primary.files, "clone", snapshot_image("0" * 16, ""), 0, str)
         assert primary.files.group.volumes["clone"].provenance is Provenance.DERIVED
         primary.files.remove_volume("clone")
@@ -206,7 +206,7 @@ async def test_a_snapshot_passes_the_mark_on_to_clones_copies_and_rolled_back_re
 @asynchronous
 async def test_a_linked_snapshot_keeps_the_mark_and_copies_with_new_checksums_are_refused(tmp_path, capsys):
     async with after_the_loss(tmp_path, IN_SYNC) as (primary, _):
-        (snapshot := save_snapshot(primary)).with_name("disk").write_text("\n")
+        (snapshot := await save_snapshot(primary)).with_name("disk").write_text("\n")
         catalog = Mock(directory=primary.pool.files.images, verifier=primary.pool.stored)
         with pytest.raises(ImageRefused, match="the disk is unverified"):
             await ImageRequestHandler(catalog, *[None] * 5)._copy_snapshot(

@@ -22,8 +22,9 @@ from plasmacloud.vmc.service.disk_reader import open_disk
 from plasmacloud.vmc.service.images import image_servers
 from plasmacloud.vmc.service.snapshots import operations as snapshots
 from plasmacloud.vmc.storage.shared.images.connection import open_volumes
+from plasmacloud.vmc.storage.shared.images.pipeline import copy_volume
 from plasmacloud.vmc.storage.shared.images.protocol import ReadSnapshot
-from plasmacloud.vmc.storage.shared.images.volume_io import VolumeSource, split_extents, write_sparse
+from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, VolumeSource
 
 _SNAPSHOT_S: Final = 120.0
 Contents = tuple[DiskReport, VolumeReport]
@@ -57,8 +58,7 @@ async def _inspect(source: VolumeSource, scratch: Path) -> Contents:
     with tempfile.TemporaryDirectory(dir=scratch, ignore_cleanup_errors=True) as directory:
         root, data = Path(directory, "root.raw"), Path(directory, "data.raw")
         for volume, path in ((ROOT, root), (VOLUME_NAME, data)):
-            with path.open("wb") as file:
-                file.truncate(source.sizes.get(volume, 0))
-            for offset, length in split_extents(await source.extents(volume) if volume in source.sizes else ()):
-                await asyncio.to_thread(write_sparse, path, offset, await source.read(volume, offset, length))
+            await asyncio.to_thread(path.touch)
+            if volume in source.sizes:
+                await copy_volume(source, volume, path, CopyProgress(), keep_reserve=False)
         return await asyncio.to_thread(lambda: (inspect_disk(root), inspect_volume(data, VOLUME_GIB << 30)))

@@ -1,6 +1,7 @@
 """Writes one volume, object, image or configuration file of an incremental backup to a local file."""
 
 import asyncio
+import contextlib
 import io
 import tempfile
 from pathlib import Path
@@ -14,6 +15,8 @@ from plasmacloud.base.errors import ConfigError, StorageError
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.qemu_programs import INSTALL_HINT, find_qemu
+from plasmacloud.vmc.storage.shared.chunks import Range
+from plasmacloud.vmc.storage.shared.images.pipeline import transfer
 
 _SLOWEST_BYTES_PER_S: Final = 1 << 20
 
@@ -59,10 +62,13 @@ async def export_item(reader: ChunkReader, item: str, output: BinaryIO) -> None:
 
 
 async def _write_sparse(reader: ChunkReader, item: str, output: IO[bytes]) -> None:
-    async for ranges, data in reader.read_allocated(item):
+    def write(ranges: list[Range], data: bytes) -> None:
         pieces = io.BytesIO(data)
         for offset, length in ranges:
             output.seek(offset)
             output.write(pieces.read(length))
+
+    async with contextlib.aclosing(reader.read_allocated(item)) as chunks:
+        await transfer(chunks, lambda chunk: asyncio.to_thread(write, *chunk))
     output.truncate(reader.manifest.files[item].size_bytes)
     output.flush()

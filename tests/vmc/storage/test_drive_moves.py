@@ -366,7 +366,7 @@ def test_a_snapshot_is_stored_beside_its_volume_and_can_move(tmp_path):
     snapshots.begin(snapshot_id, server.files.name)
     paths = snapshots.allocate(snapshot_id, server.files.name, {"": SIZE}, {"": server.volume.path})
     with contextlib.closing(server.files.group.capture([""], "", 0)) as moment:
-        moment.save("", paths[""])
+        asyncio.run(moment.save("", paths[""]))
     snapshots.publish(snapshot_id)
     assert server.drives_with_data() == ["a", "a"]
     server.mover("b").stored_file(path := snapshots.path(snapshot_id, ""))

@@ -1,5 +1,6 @@
 """The data path, in one process: change logs, point-in-time views, staged resyncs, and hostile NBD clients."""
 
+import asyncio
 import contextlib
 import os
 import random
@@ -105,7 +106,7 @@ def test_a_point_in_time_view_keeps_its_content_tracks_changes_and_can_be_restor
             for offset, length in new.changed(""):
                 patched[offset : offset + length] = new.read("", offset, length)
             assert patched == now
-        old.save("", directory / "saved")
+        asyncio.run(old.save("", directory / "saved"))
     assert (directory / "saved").read_bytes() == before
     known = parse_checkpoint(old.checkpoint) if len(third) % 2 else 0
     restore_volume(group, OPEN, volume, directory / "saved", known, max, StoredFiles(directory))
@@ -235,7 +236,7 @@ def test_a_view_lists_and_saves_the_data_that_the_guest_has_trimmed_since(tmp_pa
     with contextlib.closing(group.capture([""], "", 0)) as moment:
         write(group, [(0, SIZE, 0)])
         assert list(moment.extents("")) == [(0, CHUNK_BYTES)]
-        moment.save("", tmp_path / "saved")
+        asyncio.run(moment.save("", tmp_path / "saved"))
     assert (tmp_path / "saved").read_bytes() == before
 
 

@@ -1,5 +1,6 @@
 """Each path of the engine keeps the bytes around a write that begins, ends or crosses at a boundary."""
 
+import asyncio
 import contextlib
 import os
 import random
@@ -85,7 +86,7 @@ def test_a_write_is_logged_and_checksummed_and_a_view_can_undo_it(window, tmp_pa
             with contextlib.closing(window.group.capture([""], "", checkpoint)) as new:
                 logged = {at for start, count in new.changed("") for at in range(start, start + count, CHUNK_BYTES)}
             assert logged == set(range(offset - offset % CHUNK_BYTES, offset + length, CHUNK_BYTES))
-            old.save("", tmp_path / "saved")
+            asyncio.run(old.save("", tmp_path / "saved"))
         restore_volume(window.group, OPEN, window.volume, tmp_path / "saved", checkpoint, max, StoredFiles(tmp_path))
         (tmp_path / "saved").unlink()
         assert window.holds(before)

@@ -10,13 +10,21 @@ import pytest
 from replica_rig import write
 
 from plasmacloud.base.tasks import cancel_all
+from plasmacloud.vmc.service.snapshots.upload import content_of_disk, upload_snapshot
 from plasmacloud.vmc.storage.builtin.disk import moments
 from plasmacloud.vmc.storage.builtin.disk.disk_files import DiskFiles
+from plasmacloud.vmc.storage.builtin.files import sharing_copy
+from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
+from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, crc_path
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
 from plasmacloud.vmc.storage.builtin.processes.calls import Endpoint
 from plasmacloud.vmc.storage.builtin.processes.remote_disk import remote_moment
+from plasmacloud.vmc.storage.builtin.snapshots.importing import _receive_volumes
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
-from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
+from plasmacloud.vmc.storage.shared.images import streams
+from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint, open_volumes
+from plasmacloud.vmc.storage.shared.images.protocol import Answer, ImageRefused, ReadDisk, Request
+from plasmacloud.vmc.storage.shared.images.session import Session
 from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress
 from support.wait import DEADLINE_S, wait_until_async
 
@@ -89,3 +97,28 @@ def test_a_cancelled_copy_closes_its_moment_and_waits_for_its_thread(with_source
         assert saving.cancelled()
 
     with_source(test)
+
+
+def test_a_move_takes_the_checksums_along_and_computes_none(with_source, tmp_path, monkeypatch):
+    async def test(source, _volume):
+        async def serve(reader, writer):
+            with contextlib.closing(writer), contextlib.suppress(EOFError, ConnectionError):
+                if isinstance(request := await (session := Session(reader, writer)).receive(Request), ReadDisk):
+                    await session.serve_volumes(source, live=source)
+                await _receive_volumes({"": moved}, request.sizes, session)
+                await session.respond(Answer())
+
+        spec = SimpleNamespace(uuid="", disk="", pool="", drive_classes={})
+        async with await streams.listen(serve, "127.0.0.1", 0, None) as server:
+            place = ImageEndpoint(f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
+            async with (
+                open_volumes(place, ReadDisk(disk="web")) as disk,
+                content_of_disk(disk, {"": ""}, "move", "", lambda *_: None) as content,
+                upload_snapshot(place, spec, content),
+            ):
+                pass
+
+    moved = tmp_path / "moved.raw"
+    monkeypatch.setattr(sharing_copy, "block_crcs", None)
+    with_source(test)
+    assert (moved.read_bytes(), CrcFile(crc_path(moved)).read(0, len(DATA))) == (DATA, block_crcs(DATA))

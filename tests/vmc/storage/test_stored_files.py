@@ -15,7 +15,6 @@ from replica_rig import BLOCK, DATA, BadSectors, flip, write_old_digests
 from volume_files import SIZE
 
 from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
-from plasmacloud.vmc.storage.builtin.files import sharing_copy
 from plasmacloud.vmc.storage.builtin.files.block_crcs import bad_blocks, block_crcs
 from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, crc_path
 from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
@@ -27,6 +26,7 @@ from plasmacloud.vmc.storage.builtin.scrub import checksummer
 from plasmacloud.vmc.storage.builtin.scrub.walks import walk_file
 from plasmacloud.vmc.storage.builtin.snapshots.follower import SnapshotFollower
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES
+from plasmacloud.vmc.storage.shared.images import pipeline
 from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint
 from plasmacloud.vmc.storage.shared.images.image_files import new_image
 from plasmacloud.vmc.storage.shared.images.protocol import BadBlock, ImageRefused, ReadImage, ReadSnapshot
@@ -149,8 +149,7 @@ def test_data_that_was_lost_together_with_its_checksums_is_restored_from_another
     (subject,), alone = with_peer.scan(), StoredFiles(tmp_path / "a")
     if action == "clone":
         (clone := SnapshotFiles(tmp_path / "a").path("1" * 16, "")).parent.mkdir()
-        with with_peer.open(path) as file:
-            list(file.clone(path := clone, size_bytes, strict=True))
+        asyncio.run(with_peer.clone(path, path := clone, size_bytes, CopyProgress()))
     elif action == "convert":
         list(with_peer.convert(subject))
     else:
@@ -358,7 +357,7 @@ def test_the_conversion_resumes_and_neither_approves_damage_nor_invents_it(tmp_p
 
 
 def test_a_fetch_survives_a_restart_sends_each_range_once_and_carries_a_bad_block(tmp_path, monkeypatch):
-    monkeypatch.setattr(sharing_copy, "SYNC_BYTES", 1)
+    monkeypatch.setattr(pipeline, "SYNC_BYTES", 1)
     offsets, stored, sent = (0, 1 << 30, 1 << 40), StoredFiles(tmp_path / "a"), []
     flip(path := snapshot(tmp_path / "a", offsets), 0)
     record = SimpleNamespace(

@@ -497,7 +497,7 @@ def test_a_snapshot_carries_a_bad_block_with_its_checksum(replicas, request, tmp
     with contextlib.closing(replicas.group.capture([""], "", 0)) as view:
         assert damage == "unknown" or replicas.scrub()
         assert damage != "overwritten" or not write(replicas.group, 0, bytes(BLOCK))
-        view.save("", path := tmp_path / "root.raw")
+        asyncio.run(view.save("", path := tmp_path / "root.raw"))
     with StoredFiles(tmp_path).open(path) as file:
         assert file.read(BLOCK, SIZE - BLOCK) == DATA[BLOCK:]
         with pytest.raises(OSError, match="is damaged at offset 0"):
@@ -664,7 +664,7 @@ def test_a_large_clone_is_made_unread_and_refuses_the_damage_of_its_source(repli
         image, path = snapshot_image("0" * 16, ""), SnapshotFiles(directory.directory).path("0" * 16, "")
         path.parent.mkdir(parents=True)
         with contextlib.closing(replicas.group.capture([""], "", 0)) as view:
-            view.save("", path)
+            asyncio.run(view.save("", path))
     else:
         image, path = "own", directory.images / ".stored" / f"own.raw.{len(DATA)}.v1" / "own.raw"
         path.parent.mkdir(parents=True)
@@ -692,7 +692,7 @@ def test_a_rollback_and_a_clone_finish_and_list_the_bad_block_of_their_snapshot(
     files, directory = replicas.files[0], replicas.files[0].directory
     (path := SnapshotFiles(directory.directory).path("0" * 16, "")).parent.mkdir(parents=True)
     with contextlib.closing(replicas.group.capture([""], "", 0)) as view:
-        view.save("", path)
+        asyncio.run(view.save("", path))
     flip(path, 0)
     if operation == "rollback":
         replicas.compare(1)()

@@ -1,5 +1,6 @@
 """Damaged chunks of a volume are repaired from other replicas, and good data is never overwritten."""
 
+import asyncio
 import contextlib
 import random
 from concurrent.futures import ThreadPoolExecutor
@@ -97,7 +98,7 @@ def test_a_view_has_intact_data_even_where_the_guest_overwrites_the_damage(repli
     punch_hole(replicas.primary.file().fileno(), 4 * CHUNK_BYTES, CHUNK_BYTES)
     with contextlib.closing(replicas.group.capture([""], "", 0)) as moment:
         assert not write(replicas.group, 0, b"x" * 2 * CHUNK_BYTES)
-        moment.save("", tmp_path / "saved.raw")
+        asyncio.run(moment.save("", tmp_path / "saved.raw"))
     assert ((tmp_path / "saved.raw").read_bytes() == DATA, replicas.faults) == (True, [])
 
 

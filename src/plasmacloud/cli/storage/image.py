@@ -84,8 +84,10 @@ def import_image(settings: CloudSettings, source: str, pool: str, sha256: str, m
         raise click.UsageError("--sha256 takes 64 hexadecimal digits")
 
     async def work(cloud: "Cloud") -> "UploadedImages":
+        from plasmacloud.base.memory.allocator import keep_large_buffers
         from plasmacloud.vmc.service.requests.image_requests import ImageUpload
 
+        keep_large_buffers()
         async with _opened(source) as (size_bytes, data):
             upload = ImageUpload(pool=pool, size_bytes=size_bytes, sha256=sha256, max_bytes=max_size, **fields)
             return await cloud.upload_image(upload, _with_progress(data, size_bytes))

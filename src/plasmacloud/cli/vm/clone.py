@@ -87,8 +87,10 @@ def export_disk(
     Formats other than raw need qemu-img, and space for a temporary raw copy beside FILE. Ctrl-C leaves no file.
     Bad blocks are written as zeros and listed, and the exit code is then 7.
     """
+    from plasmacloud.base.memory.allocator import keep_large_buffers
     from plasmacloud.vmc.service.snapshots.copies import export_volume
 
+    keep_large_buffers()
     file, suffix = file.expanduser(), file.suffix.lower().removeprefix(".")
     kind = kind or ("raw" if suffix == "img" else suffix)
     if kind not in _FORMATS:

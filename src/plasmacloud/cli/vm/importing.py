@@ -214,8 +214,10 @@ def _reading(path: Path) -> Iterator[None]:
 
 async def _check(cloud: "Cloud", plan: "Plan", *, must_start: bool) -> None:
     """Let the cluster refuse the settings before any data is read."""
+    from plasmacloud.base.memory.allocator import keep_large_buffers
     from plasmacloud.vmc.service.importing.preparation import import_stream
 
+    keep_large_buffers()
     async with contextlib.aclosing(import_stream(plan, {}, lambda *_: None)) as stream:
         result = await cloud.import_vm(plan.vm.name, stream, dry_run=True)
     for warning in result.warnings:

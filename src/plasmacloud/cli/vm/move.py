@@ -25,9 +25,11 @@ def move(settings: CloudSettings, vm: str, pool: str) -> None:
     The VM keeps its old disks until the new pool has stored and replicated their copies, so an interruption loses
     nothing. Repeat the command to resume the move, or end it with `plasma task cancel move/VM`.
     """
+    from plasmacloud.base.memory.allocator import keep_large_buffers
     from plasmacloud.cli.common.cloud.transport import COPY_S
     from plasmacloud.vmc.service.requests.vm_requests import VmChange
 
+    keep_large_buffers()
     began_s = time.monotonic()
     observers: dict[str, Any] = {"progress": TransferProgress().tell, "say": lambda text: errors.say(safe(text))}
     moved = settings.call("POST", at("vms", vm, "move"), VmChange, query={"pool": pool}, within_s=COPY_S, **observers)

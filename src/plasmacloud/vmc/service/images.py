@@ -21,6 +21,7 @@ from plasmacloud.vmc.service.importing.description import SourceVm
 from plasmacloud.vmc.service.importing.ova import Appliance, OvaReader, is_archive
 from plasmacloud.vmc.service.importing.ovf import describe_appliance
 from plasmacloud.vmc.service.importing.unpacking import ByteStream, decompressed
+from plasmacloud.vmc.storage.shared.chunks import is_zero
 from plasmacloud.vmc.storage.shared.images.connection import (
     Connection,
     ImageEndpoint,
@@ -29,6 +30,7 @@ from plasmacloud.vmc.storage.shared.images.connection import (
     failure_of_change,
     open_volumes,
 )
+from plasmacloud.vmc.storage.shared.images.pipeline import read_pieces, transfer
 from plasmacloud.vmc.storage.shared.images.protocol import (
     HOLE,
     Answer,
@@ -39,7 +41,6 @@ from plasmacloud.vmc.storage.shared.images.protocol import (
     ListImages,
     ReadImage,
 )
-from plasmacloud.vmc.storage.shared.images.volume_io import split_extents
 
 if TYPE_CHECKING:
     from plasmacloud.base.tls import TlsFiles
@@ -129,20 +130,19 @@ async def import_everywhere(
     """Upload an image to all servers, calling ``progress`` with the bytes sent so far. Raises `ImageRefused`."""
     async with contextlib.AsyncExitStack() as stack:
         servers = [await stack.enter_async_context(Connection(place)) for place in await recipients(places)]
+        arrived = 0
 
-        async def say(message: bytes) -> None:
-            await asyncio.gather(*(server.send(message) for server in servers))
+        async def send(part: bytes) -> None:
+            nonlocal arrived
+            length, data = (HOLE + len(part), b"") if is_zero(part) else (len(part), part)
+            await asyncio.gather(*(server.send(length.to_bytes(4), data) for server in servers))
+            progress(arrived := arrived + len(part))
 
         async def finish(server: Connection) -> Answer:
             return await server.follow(await server.send((0).to_bytes(4)), lambda _: None)
 
         await asyncio.gather(*(server.ask(request) for server in servers))
-        arrived = 0
-        async for part in ByteStream(data).parts():
-            is_hole = part == bytes(len(part))
-            await say((HOLE + len(part)).to_bytes(4) if is_hole else len(part).to_bytes(4) + part)
-            arrived += len(part)
-            progress(arrived)
+        await transfer(ByteStream(data).parts(), send)
         (image,) = (await commit(*map(finish, servers))).images
         return image
 
@@ -243,8 +243,8 @@ async def download_image(places: list[ImageEndpoint], name: str, version: str = 
             except ImageRefused:
                 if place is places[-1]:
                     raise
-        for offset, length in split_extents([(0, source.sizes[""])]):
-            yield await source.read("", offset, length)
+        async for piece in read_pieces(source, "", [(0, source.sizes[""])]):
+            yield piece.data
 
 
 async def until_known(client: "Client", pool: str, name: str, image: ImageInfo | None = None) -> None:

@@ -8,8 +8,7 @@ import socket
 import struct
 import subprocess
 import tempfile
-import time
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Final
 
@@ -18,14 +17,14 @@ import msgspec
 from plasmacloud.vmc.qemu_programs import Qemu, find_qemu
 from plasmacloud.vmc.service.importing.description import SourceError
 from plasmacloud.vmc.service.importing.disk_files import DiskFiles
-from plasmacloud.vmc.storage.shared.images.protocol import READ_BYTES, Extent
+from plasmacloud.vmc.storage.shared.images import streams
+from plasmacloud.vmc.storage.shared.images.pipeline import Piece, without_zeros
+from plasmacloud.vmc.storage.shared.images.protocol import Extent
 from plasmacloud.vmc.storage.shared.images.volume_io import split_extents
 from plasmacloud.vmc.storage.shared.nbd import wire
 
 _MAP_S: Final = 3600.0
 _READ_S: Final = 300.0
-_KEEPALIVE_S: Final = 5.0
-_BLOCK_BYTES: Final = 64 << 10
 _ACTIVATE: Final = 'export LISTEN_FDS=1 LISTEN_PID=$$; exec "$@" 3<&0 </dev/null'
 """Passes standard input as the listening socket, because a confined program cannot create one."""
 _NBD_HANDSHAKE: Final = struct.pack(
@@ -71,16 +70,10 @@ class DiskData:
     async def read(self, advance: Callable[[int], None]) -> AsyncGenerator[tuple[int, bytes], None]:
         """Yield the offsets and the data of everything but zeros. ``advance`` counts up to `data_bytes`."""
         async with self._export() as read:
-            yielded_s = time.monotonic()
-            for offset, length in split_extents(self.extents):
-                data = await read(offset, length)
-                runs = list(_nonzero_runs(data))
-                if not runs and time.monotonic() - yielded_s > _KEEPALIVE_S:
-                    runs = [(0, 1)]  # The receiver must not time out during the zeros of a thick volume.
-                for start, end in runs:
-                    yield offset + start, data[start:end]
-                    yielded_s = time.monotonic()
-                advance(length)
+            pieces = (Piece("", extent[0], await read(*extent)) for extent in split_extents(self.extents))
+            async for batch in without_zeros(pieces, advance):
+                for piece in batch:
+                    yield piece.offset, piece.data
 
     def head(self, most_bytes: int) -> bytes:
         """Return the first bytes as the guest sees them. This blocks, and must not be called in an event loop."""
@@ -143,7 +136,7 @@ class DiskData:
         with tempfile.TemporaryDirectory(prefix="plasma-") as directory, socket.socket(socket.AF_UNIX) as listener:
             listener.bind(f"{directory}/nbd")
             listener.listen()
-            reader, writer = await asyncio.open_unix_connection(f"{directory}/nbd", limit=READ_BYTES)
+            reader, writer = await streams.connect_unix(f"{directory}/nbd")
             server = await asyncio.create_subprocess_exec(
                 *("sh", "-c", _ACTIVATE, "sh", *self._command("qemu-nbd", "--read-only")),
                 env=self._qemu.full_environment(),
@@ -190,15 +183,3 @@ def _find_tools() -> Qemu:
     if qemu.img is None or not qemu.img.with_name("qemu-nbd").exists():
         raise SourceError("an import needs qemu-img and qemu-nbd", hint="on Debian: apt-get install qemu-utils")
     return qemu
-
-
-def _nonzero_runs(data: bytes) -> Iterator[tuple[int, int]]:
-    """Yield the start and the end of each run of blocks that are not all zeros."""
-    start = None
-    for position in range(0, len(data) + _BLOCK_BYTES, _BLOCK_BYTES):
-        block = data[position : position + _BLOCK_BYTES]
-        if block != bytes(len(block)):
-            start = position if start is None else start
-        elif start is not None:
-            yield start, position
-            start = None

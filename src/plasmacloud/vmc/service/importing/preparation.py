@@ -111,7 +111,8 @@ async def import_stream(
     for disk in (disk for disk in plan.disks if disk.source.key in contents):
         async with contextlib.aclosing(contents[disk.source.key].read(advance)) as runs:
             async for offset, data in runs:
-                yield frame(DiskWrite(disk=disk.name, offset=offset, length=len(data))) + data
+                yield frame(DiskWrite(disk=disk.name, offset=offset, length=len(data)))
+                yield data
     for content in contents.values():
         content.check_unchanged()
     yield END

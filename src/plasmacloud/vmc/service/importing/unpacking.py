@@ -31,6 +31,10 @@ class ByteStream:
 
     async def read(self, length: int) -> bytes:
         """Consume the next bytes. There are fewer only at the end."""
+        if length and not self._waiting:
+            if len(chunk := await anext(self._chunks, b"")) == length:
+                return bytes(chunk)  # A source that is cut in the same way is not copied.
+            self._waiting += chunk
         data = await self.peek(length)
         del self._waiting[:length]
         return data

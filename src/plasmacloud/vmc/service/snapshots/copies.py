@@ -35,9 +35,10 @@ from plasmacloud.vmc.service.snapshots.operations import (
 )
 from plasmacloud.vmc.service.vms.memberships import read_groups
 from plasmacloud.vmc.storage.shared.images.connection import Connection, RemoteVolumes, commit
+from plasmacloud.vmc.storage.shared.images.pipeline import copy_volume
 from plasmacloud.vmc.storage.shared.images.protocol import ImageInfo, ImageRefused, SaveImage, check_image_name
 from plasmacloud.vmc.storage.shared.images.qemu_img import write_image
-from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, VolumeSource, copy_volume, sync_path
+from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, VolumeSource, sync_path
 
 if TYPE_CHECKING:
     from plasmacloud.base.tls import TlsFiles

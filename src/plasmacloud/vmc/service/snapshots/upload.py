@@ -27,18 +27,16 @@ from plasmacloud.vmc.service.vms import read_allocator
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
 from plasmacloud.vmc.storage.shared.disks.temporary_snapshots import LEASE_S, temporary_name
 from plasmacloud.vmc.storage.shared.images.connection import Connection, ImageEndpoint, RemoteVolumes, ask
+from plasmacloud.vmc.storage.shared.images.pipeline import transfer, without_zeros
 from plasmacloud.vmc.storage.shared.images.protocol import (
-    READ_BYTES,
     FindUpload,
     ImageRefused,
     ImportSnapshot,
     WriteExtents,
 )
-from plasmacloud.vmc.storage.shared.images.volume_io import SYNC_BYTES, read_ahead
+from plasmacloud.vmc.storage.shared.images.volume_io import SYNC_BYTES, CopyProgress
 
 _FIND_S: Final = 10.0
-_KEEPALIVE_S: Final = 30.0
-_ZEROS: Final = bytes(READ_BYTES)
 
 Write = tuple[WriteExtents, bytes]
 
@@ -69,16 +67,14 @@ async def content_of_disk(
     total_bytes = sum(lengths.values())
 
     async def writes() -> AsyncGenerator[Write, None]:
-        done_bytes, sent_s = 0, time.monotonic()
+        copying = CopyProgress(lambda it: progress(it.done_bytes, total_bytes))
         for volume, source in volumes.items():
-            async with read_ahead(disk, source, extents[volume]) as pieces:
-                async for offset, data in pieces:
-                    done_bytes, is_due = done_bytes + len(data), time.monotonic() > sent_s + _KEEPALIVE_S
-                    # Zeros are left out, but the receiver must not time out during those of a thick volume.
-                    if sent := data[:is_due] if _ZEROS.startswith(data) else data:
-                        yield WriteExtents(volume=volume, extents=((offset, len(sent)),)), sent
-                        sent_s = time.monotonic()
-                    progress(done_bytes, total_bytes)
+            async for batch in without_zeros(disk.read_pieces(source, extents[volume]), copying.advance):
+                ranges, crcs = (
+                    tuple((it.offset, len(it.data)) for it in batch),
+                    tuple(it.crcs for it in batch if it.crcs),
+                )
+                yield WriteExtents(volume=volume, extents=ranges, crcs=crcs), b"".join([it.data for it in batch])
 
     async with contextlib.aclosing(writes()) as stream:
         sizes = {volume: disk.sizes[source] for volume, source in volumes.items()}
@@ -144,8 +140,8 @@ async def upload_snapshot(target: ImageEndpoint, spec: VmSpec, content: Snapshot
     )
     async with Connection(target) as connection:
         accepted = await connection.ask(request)
-        async for write, data in content.writes(accepted.done_bytes) if callable(content.writes) else content.writes:
-            await connection.send(msgspec.json.encode(write) + b"\n", data)
+        writes = content.writes(accepted.done_bytes) if callable(content.writes) else content.writes
+        await transfer(writes, lambda write: connection.send(msgspec.json.encode(write[0]) + b"\n", write[1]))
         await connection.ask(WriteExtents())
         yield Snapshot(
             id=request.id,

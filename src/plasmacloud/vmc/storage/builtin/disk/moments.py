@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 
 from plasmacloud.vmc.storage.builtin.engine.moment import Moment
-from plasmacloud.vmc.storage.shared.images.protocol import Extent, Narrow
+from plasmacloud.vmc.storage.shared.block_set import pieces
+from plasmacloud.vmc.storage.shared.images.protocol import PART_BYTES, Extent, Narrow
 from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, check_space
 from plasmacloud.vmc.storage.shared.workers import in_thread
 
@@ -19,7 +20,7 @@ _PROGRESS_S: Final = 0.2
 
 
 class _Reader:
-    """The part of a `MomentSource` that stays in the disk's process. Its methods block."""
+    """The part of a `MomentSource` that stays in the disk's process. Its methods block, except for `save`."""
 
     def __init__(self, moment: Moment) -> None:
         self.narrow, self.close = moment.narrow, moment.close
@@ -28,8 +29,9 @@ class _Reader:
         self._listing: Iterator[Extent] = iter(())
         self._copied: dict[str, tuple[int, int]] = {}  # by volume: the bytes that are saved, and those due
 
-    def read(self, volume: str, ranges: Sequence[Extent]) -> bytes:
-        return b"".join([self._moment.read(volume, *each) for each in ranges])
+    def read(self, volume: str, ranges: Sequence[Extent]) -> list[tuple[bytes, bytes]]:
+        """Return the data and the CRCs in parts, which a worker can hold in the buffers that it keeps."""
+        return [self._moment.read_blocks(volume, *each) for each in pieces(ranges, PART_BYTES)]
 
     def begin_listing(self, volume: str, changed: bool, within: Extent | None) -> None:
         listing = self._moment.changed(volume, within) if changed else self._moment.extents(volume, within)
@@ -39,13 +41,13 @@ class _Reader:
     def next_page(self) -> list[Extent]:
         return list(itertools.islice(self._listing, _PAGE_EXTENTS))
 
-    def save(self, paths: Mapping[str, Path]) -> None:
+    async def save(self, paths: Mapping[str, Path]) -> None:
         def report(volume: str, done_bytes: int, total_bytes: int) -> None:
             self._copied[volume] = done_bytes, total_bytes
             check_space(paths[volume].parent, total_bytes - done_bytes)
 
         for volume, path in paths.items():
-            self._moment.save(volume, path, functools.partial(report, volume))
+            await self._moment.save(volume, path, functools.partial(report, volume))
 
     def progress(self) -> tuple[int, int]:
         copied = list(self._copied.values())
@@ -73,7 +75,11 @@ class MomentSource:
     def of(cls, moment: Moment) -> Self:
         reader = _Reader(moment)
         facts = MomentFacts(moment.checkpoint, moment.sizes, moment.tracked, moment.damaged, moment.unverified)
-        return cls(lambda method, *arguments: in_thread(getattr(reader, method), *arguments), facts)
+
+        def call(method: str, *arguments: Any) -> Awaitable[Any]:
+            return reader.save(*arguments) if method == "save" else in_thread(getattr(reader, method), *arguments)
+
+        return cls(call, facts)
 
     async def extents(self, volume: str, *, changed: bool = False, within: Extent | None = None) -> list[Extent]:
         await self.call("begin_listing", volume, changed, within)
@@ -86,8 +92,11 @@ class MomentSource:
         return await self.read_many(volume, [(offset, length)])
 
     async def read_many(self, volume: str, ranges: Sequence[Extent]) -> bytes:
-        data: bytes = await self.call("read", volume, ranges)
-        return data
+        return b"".join([data for data, _ in await self.call("read", volume, ranges)])
+
+    async def read_blocks(self, volume: str, offset: int, length: int) -> tuple[bytes, bytes]:
+        parts = await self.call("read", volume, [(offset, length)])
+        return b"".join([data for data, _ in parts]), b"".join([crcs for _, crcs in parts])
 
     async def bad_chunks(self, volume: str, within: Extent | None) -> list[Extent]:
         return list(await self.call("bad_chunks", volume, within))

@@ -7,7 +7,7 @@ compared, so the similar file may be damaged, or be written by a guest meanwhile
 import contextlib
 import itertools
 import os
-from collections.abc import Iterable
+from collections.abc import AsyncIterable, Iterable
 from pathlib import Path
 from typing import Final
 
@@ -15,12 +15,12 @@ from plasmacloud.base.files.durable_file import sync_directory
 from plasmacloud.base.files.free_space import Fullness, measure
 from plasmacloud.base.files.sparse_files import clone_range
 from plasmacloud.vmc.model.scrubs import Problem
-from plasmacloud.vmc.storage.builtin.files.block_crcs import bad_blocks, block_crcs
+from plasmacloud.vmc.storage.builtin.files.block_crcs import ZERO_CRC, bad_blocks, block_crcs
 from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, crc_path
 from plasmacloud.vmc.storage.builtin.files.provenance import Provenance
 from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
 from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, is_zero, read_at, sparse_parts, write_at
-from plasmacloud.vmc.storage.shared.images.volume_io import SYNC_BYTES
+from plasmacloud.vmc.storage.shared.images.pipeline import Batch, InThread, Piece, store
 from plasmacloud.vmc.storage.shared.page_cache import DropBehind
 from plasmacloud.vmc.storage.shared.reserve import ReserveError
 
@@ -32,13 +32,14 @@ _MAX_LISTED: Final = 100_000
 class SharingCopy:
     """A new file, which `finish` completes. ``similar`` lists the best file first. Methods raise ``OSError``.
 
-    A copy that ``resumes`` keeps what an earlier one has made durable. `complete` must then get ascending ranges.
+    A copy that ``resumes`` keeps what an earlier one has made durable, after a `rewind` only up to `done_bytes`.
     """
 
     def __init__(self, path: Path, size_bytes: int, similar: Iterable[Path] = (), *, resumes: bool = False) -> None:
-        self._folder = crc_path(path).parent
+        self.folder = crc_path(path).parent
         self.file, self.crcs = SharedFile(path, create=True), CrcFile(crc_path(path), create=True)
-        self.done_bytes = self._unsynced_bytes = 0
+        self.done_bytes, self.provenance = 0, Provenance.ORIGINAL
+        self._has_guessed = False
         if resumes and os.fstat(self.file.fileno()).st_size == size_bytes:
             self.done_bytes = size_bytes if self.crcs.header().sequence else self.crcs.progress()
         else:
@@ -54,6 +55,13 @@ class SharingCopy:
                     self._base = SharedFile(candidate)
                     self._caches.append(DropBehind(self._base))
                     break
+
+    async def fill(self, batches: AsyncIterable[Batch], in_thread: InThread | None = None) -> None:
+        """Write ascending pieces, and note from time to time how far they are durable."""
+        await store(batches, self.write_piece, self.sync_through, in_thread)
+
+    def write_piece(self, piece: Piece) -> None:
+        self.write(piece.offset, piece.data, piece.crcs, is_intact=piece.is_intact)
 
     def write(self, offset: int, data: bytes, crcs: bytes = b"", *, is_intact: bool = False) -> None:
         """Write data that has these CRCs. Data without CRCs is new to the pool, and need not be aligned.
@@ -71,7 +79,7 @@ class SharingCopy:
                 tail = read_at(self.file.fileno(), start + length, -(start + length) % BLOCK_BYTES)
                 self.crcs.copy_in(start - len(head), block_crcs(head + (part or bytes(length)) + tail))
         if crcs:
-            self._advance(offset, data, crcs, is_intact=is_intact)
+            self._record(offset, data, crcs, is_intact=is_intact)
 
     def clone(self, source: int, offset: int, length: int, crcs: bytes) -> bool:
         """Share a range of another file, which has these CRCs, and return whether that was possible."""
@@ -90,6 +98,7 @@ class SharingCopy:
             cache.visit(offset, length)
         if self._base is not None:
             is_shared = clone_range(self._base.fileno(), self.file.fileno(), offset, length)
+            self._has_guessed |= is_shared
             try:
                 return read_at((self.file if is_shared else self._base).fileno(), offset, length)
             except OSError:
@@ -98,9 +107,13 @@ class SharingCopy:
 
     def complete(self, offset: int, data: bytes, crcs: bytes) -> None:
         """Write the blocks of a range that differ from ``data``. Empty ``crcs`` are computed from it."""
-        descriptor = self.file.fileno()
-        present = read_at(descriptor, offset, len(data))
+        if crcs and ZERO_CRC not in crcs and not self._has_guessed:  # The range is a hole, and no block stays one.
+            self._overwrite(offset, data)
+        else:
+            self._write_differences(offset, data, read_at(self.file.fileno(), offset, len(data)))
+        self._record(offset, data, crcs or block_crcs(data), is_intact=not crcs)
 
+    def _write_differences(self, offset: int, data: bytes, present: bytes) -> None:
         def compare(start: int) -> tuple[bool, bool]:
             block = data[start : start + BLOCK_BYTES]
             return present.startswith(block, start), is_zero(block)
@@ -109,19 +122,17 @@ class SharingCopy:
             if not is_equal:
                 starts = list(group)
                 part = data[starts[0] : starts[-1] + BLOCK_BYTES]
-                if len(part) > measure(descriptor).until(Fullness.BACKFILLFULL):
-                    raise ReserveError
-                write_at(descriptor, offset + starts[0], len(part), None if is_empty else part)
-        self._advance(offset, data, crcs or block_crcs(data), is_intact=not crcs)
+                self._overwrite(offset + starts[0], part, is_empty=is_empty)
 
-    def _advance(self, offset: int, data: bytes, crcs: bytes, *, is_intact: bool) -> None:
+    def _overwrite(self, offset: int, data: bytes, *, is_empty: bool = False) -> None:
+        if len(data) > measure(self.file.fileno()).until(Fullness.BACKFILLFULL):
+            raise ReserveError
+        write_at(self.file.fileno(), offset, len(data), None if is_empty else data)
+
+    def _record(self, offset: int, data: bytes, crcs: bytes, *, is_intact: bool) -> None:
         self.crcs.copy_in(offset, crcs)
         for at in bad_blocks(offset, data, crcs) if not is_intact and len(self._damage) < _MAX_LISTED else ():
             self._damage[at // BLOCK_BYTES] = Problem.CHECKSUM, block_crcs(data[at - offset :][:BLOCK_BYTES])
-        self._unsynced_bytes += len(data)
-        if self._unsynced_bytes >= SYNC_BYTES:
-            self._unsynced_bytes = 0
-            self.sync(offset + len(data))
 
     def rewind(self) -> None:
         """Discard what an interrupted copy has left after `done_bytes`, which may be a wrong guess."""
@@ -133,12 +144,15 @@ class SharingCopy:
         os.fdatasync(self.file.fileno())
         self.crcs.record_progress(done_bytes)
 
-    def finish(self, size_bytes: int = 0, provenance: Provenance = Provenance.ORIGINAL) -> None:
+    def sync_through(self, last: Piece, _written_bytes: int) -> None:
+        self.sync(last.end)
+
+    def finish(self, size_bytes: int = 0) -> None:
         """Extend the file to at least this size, and make it durable with its checksums."""
         if size_bytes > os.fstat(self.file.fileno()).st_size:
             self.file.truncate(size_bytes)
         os.fsync(self.file.fileno())
-        self.crcs.seal(os.fstat(self.file.fileno()), self._damage, provenance=provenance)
-        sync_directory(self._folder)
+        self.crcs.seal(os.fstat(self.file.fileno()), self._damage, provenance=self.provenance)
+        sync_directory(self.folder)
         for cache in self._caches:
             cache.close()

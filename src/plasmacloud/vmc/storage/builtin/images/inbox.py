@@ -1,5 +1,6 @@
 """Reads the files that operators copy into the image directory."""
 
+import asyncio
 import contextlib
 import fcntl
 import hashlib
@@ -14,7 +15,8 @@ from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
 from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
 from plasmacloud.vmc.storage.shared.chunks import is_zero
 from plasmacloud.vmc.storage.shared.images.formats import ImageError, recognise
-from plasmacloud.vmc.storage.shared.images.protocol import READ_BYTES
+from plasmacloud.vmc.storage.shared.images.pipeline import Piece, read_steps
+from plasmacloud.vmc.storage.shared.images.protocol import PART_BYTES
 from plasmacloud.vmc.storage.shared.images.truncation import check_complete
 from plasmacloud.vmc.storage.shared.images.volume_io import check_space
 
@@ -42,19 +44,28 @@ def is_busy(file: Path) -> bool:
     return False
 
 
-def copy_in(file: Path, draft: Path) -> Iterator[str]:
-    """Validate a file and copy it in steps, of which the last yields its SHA-256. Raises `PlasmaError`, ``OSError``."""
-    if not (status := file.stat()).st_size:
-        raise ImageError(f"the image {file.name} is empty")
-    check_complete(find_qemu(), recognise(file))
-    copy, digest, offset = SharingCopy(draft, status.st_size), hashlib.sha256(), 0
-    with file.open("rb") as source:
-        while data := source.read(READ_BYTES):
-            digest.update(data)
-            if not is_zero(data) and not copy.clone(source.fileno(), offset, len(data), crcs := block_crcs(data)):
-                check_space(draft.parent, max(len(data), status.st_blocks * 512 - offset), f"the image {file.name}")
-                copy.write(offset, data, crcs)
-            offset += len(data)
-            yield ""
-    copy.finish()
-    yield digest.hexdigest()
+async def copy_in(file: Path, draft: Path) -> str:
+    """Validate a file, copy it, and return its SHA-256. Raises `PlasmaError` and ``OSError``."""
+
+    def begin() -> SharingCopy:
+        if not (size_bytes := file.stat().st_size):
+            raise ImageError(f"the image {file.name} is empty")
+        check_complete(find_qemu(), recognise(file))
+        return SharingCopy(draft, size_bytes)
+
+    def read() -> Iterator[Piece | None]:
+        offset, allocated_bytes = 0, file.stat().st_blocks * 512
+        with file.open("rb") as source:
+            while data := source.read(PART_BYTES):
+                digest.update(data)
+                if is_zero(data) or copy.clone(source.fileno(), offset, len(data), crcs := block_crcs(data)):
+                    yield None
+                else:
+                    check_space(draft.parent, max(len(data), allocated_bytes - offset), f"the image {file.name}")
+                    yield Piece("", offset, data, crcs)
+                offset += len(data)
+
+    copy, digest = await asyncio.to_thread(begin), hashlib.sha256()
+    await copy.fill(read_steps(read()))
+    await asyncio.to_thread(copy.finish)
+    return digest.hexdigest()

@@ -55,8 +55,9 @@ from plasmacloud.vmc.storage.shared.chunks import (
     runs,
     write_at,
 )
+from plasmacloud.vmc.storage.shared.images.pipeline import Piece
 from plasmacloud.vmc.storage.shared.images.protocol import BadBlock
-from plasmacloud.vmc.storage.shared.images.volume_io import check_space
+from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, check_space
 from plasmacloud.vmc.storage.shared.nbd import wire
 from plasmacloud.vmc.storage.shared.page_cache import DropBehind
 from plasmacloud.vmc.storage.shared.tls import PoolTls, parse_server
@@ -255,9 +256,10 @@ class StoredFile:
             self._repair(chunk)
         return len(with_data) * CHUNK_BYTES
 
-    def clone(self, target: Path, size_bytes: int, *, strict: bool) -> Iterator[tuple[int, int]]:
-        """Copy the file durably, and yield each step's bytes with the total. ``strict`` refuses bad blocks."""
-        copy, total_bytes = SharingCopy(target, self.size_bytes), sum(length for _, length in self.extents())
+    def clone(self, copy: SharingCopy, progress: CopyProgress, *, strict: bool) -> Iterator[Piece | None]:
+        """Share blocks with ``copy``, and yield the pieces that it must be given. ``strict`` refuses bad blocks."""
+        progress.total_bytes = total_bytes = sum(length for _, length in self.extents())
+        copy.provenance = self._crcs.header().provenance if self._crcs else Provenance.ORIGINAL
         left_bytes, is_trusted = total_bytes, self._crcs is not None and total_bytes > _READ_BEFORE_CLONE_BYTES
         cache = DropBehind(self)
         listed = (block // CHUNK_BLOCKS for block in (self._crcs.header().damage if self._crcs else ()))
@@ -266,7 +268,8 @@ class StoredFile:
             whole = region * REGION_BYTES, min(REGION_BYTES, self.size_bytes - region * REGION_BYTES)
             extents = list(runs(self.data_chunks(region), self.size_bytes))
             if is_trusted and region not in damaged and copy.clone(self._descriptor, *whole, self.crcs(*whole)):
-                yield sum(length for _, length in extents), total_bytes
+                progress.advance(sum(length for _, length in extents))
+                yield None
                 left_bytes = 0  # The rest takes no space either.
                 continue
             for offset, length in extents:
@@ -274,14 +277,14 @@ class StoredFile:
                     cache.visit(offset, length)
                 if (intact := self._read_intact(offset, length)) is None and strict:
                     self.read(offset, length)
+                progress.advance(length)
                 if intact and copy.clone(self._descriptor, offset, length, intact[1]):
                     left_bytes = 0
+                    yield None
                 else:
-                    check_space(target.parent, max(length, left_bytes if intact else 0))
-                    copy.write(offset, *(intact or self._read_repaired(offset, length)), is_intact=bool(intact))
+                    check_space(copy.folder, max(length, left_bytes if intact else 0))
                     left_bytes -= length
-                yield length, total_bytes
-        copy.finish(size_bytes, self._crcs.header().provenance if self._crcs else Provenance.ORIGINAL)
+                    yield Piece("", offset, *(intact or self._read_repaired(offset, length)), is_intact=bool(intact))
         cache.close()
 
     def find_bad_blocks(self) -> dict[int, bytes]:

@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import errno
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 
 import msgspec
@@ -21,11 +21,13 @@ from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, crc_path
 from plasmacloud.vmc.storage.builtin.files.damage_log import DamageLog
 from plasmacloud.vmc.storage.builtin.files.old_checksums import OldChecksums, old_checksum_path
 from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
+from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles, volume_of_file
 from plasmacloud.vmc.storage.builtin.files.upload_link import is_taken
 from plasmacloud.vmc.storage.builtin.integrity.stored_file import Question, StoredFile, acceptance_path
 from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, Range, joined, read_at
 from plasmacloud.vmc.storage.shared.images.image_files import STORED, image_at, stored_images
+from plasmacloud.vmc.storage.shared.images.pipeline import Batch, Piece, read_steps
 from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress
 from plasmacloud.vmc.storage.shared.nbd import wire
 from plasmacloud.vmc.storage.shared.tls import PoolTls
@@ -87,16 +89,28 @@ class StoredFiles:
     async def clone(self, path: Path, target: Path, size_bytes: int, progress: CopyProgress) -> None:
         """Copy a file durably with its checksums. Known bad blocks are refused if the source or target is an image."""
 
-        def copy() -> Iterator[tuple[int, int]]:
+        def begin() -> SharingCopy:
             with self.open(path) as file:
-                yield from file.clone(
-                    target, size_bytes, strict=STORED in (path.parent.parent.name, target.parent.parent.name)
-                )
+                return SharingCopy(target, file.size_bytes)
 
-        steps = copy()
-        while step := await asyncio.to_thread(lambda: next(steps, None)):
-            progress.total_bytes = max(1, step[1])
-            progress.advance(step[0])
+        def steps() -> Iterator[Piece | None]:
+            with self.open(path) as file:
+                yield from file.clone(copy, read, strict=STORED in (path.parent.parent.name, target.parent.parent.name))
+
+        async def batches() -> AsyncIterator[Batch]:
+            reported_bytes = 0
+            async for batch in read_steps(steps()):
+                yield batch
+                progress.total_bytes = max(1, read.total_bytes)
+                progress.advance(read.done_bytes - reported_bytes)
+                reported_bytes = read.done_bytes
+
+        copy, read = (
+            await asyncio.to_thread(begin),
+            CopyProgress(),
+        )  # The callback of ``progress`` needs the event loop.
+        await copy.fill(batches())
+        await asyncio.to_thread(copy.finish, size_bytes)
 
     async def admit(self, path: Path) -> None:
         """Give checksums to a synced file that another program has just written."""

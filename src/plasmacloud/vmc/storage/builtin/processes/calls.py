@@ -4,12 +4,14 @@ Messages are pickled. That is safe because the socket has no name, and both proc
 """
 
 import asyncio
+import collections
 import contextlib
 import errno
 import inspect
 import itertools
 import pickle
 import socket
+import types
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, Generic, NamedTuple, TypeVar, TypeVarTuple
 
@@ -19,6 +21,9 @@ from plasmacloud.base.logging import get_logger
 ANSWER_S: Final = 60.0
 """How long a thread waits for another process of the same server."""
 _LENGTH_BYTES: Final = 4
+_BUFFER_BYTES: Final = 16 << 10
+_PIECE_BYTES: Final = 256 << 10
+"""The socket takes this much at once, so that the transport need not copy the data of a disk."""
 
 Args = TypeVarTuple("Args")
 T = TypeVar("T")
@@ -48,7 +53,7 @@ class _Cancel(NamedTuple):
     number: int
 
 
-class Endpoint(asyncio.Protocol, Generic[Remote]):
+class Endpoint(asyncio.BufferedProtocol, Generic[Remote]):
     """Calls the methods of the other process's ``Remote`` object. Calls begin in the order in which they were made.
 
     A call has no deadline of its own, because it may wait for a drive. It fails when the other process ends.
@@ -59,7 +64,9 @@ class Endpoint(asyncio.Protocol, Generic[Remote]):
         self._loop = asyncio.get_running_loop()
         self._local: object = None
         self._transport: asyncio.Transport | None = None
-        self._received = bytearray()
+        self._buffer, self._filled_bytes = memoryview(bytearray(_BUFFER_BYTES)), 0
+        self._unsent: collections.deque[memoryview] = collections.deque()
+        self._is_paused = False
         self._numbers = itertools.count(1)
         self._replies: dict[int, asyncio.Future[_Reply]] = {}
         self._running: dict[asyncio.Task[None], int] = {}
@@ -67,6 +74,7 @@ class Endpoint(asyncio.Protocol, Generic[Remote]):
     async def connect(self, connection: socket.socket, local: object) -> None:
         """Begin to execute the other process's calls on ``local``."""
         self._local = local
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4 * _PIECE_BYTES)
         await self._loop.create_unix_connection(lambda: self, sock=connection)
 
     def close(self) -> None:
@@ -113,13 +121,26 @@ class Endpoint(asyncio.Protocol, Generic[Remote]):
         self._transport = None
         self.close()
 
-    def data_received(self, data: bytes) -> None:
-        received = self._received
-        received += data
-        while len(received) >= (end := _LENGTH_BYTES + int.from_bytes(received[:_LENGTH_BYTES])):
-            message = pickle.loads(received[_LENGTH_BYTES:end])
-            del received[:end]
-            self._dispatch(message)
+    def get_buffer(self, _size_hint: int) -> memoryview:
+        return self._buffer[self._filled_bytes :]
+
+    def buffer_updated(self, nbytes: int) -> None:
+        """Dispatch the complete messages, and continue in a buffer that can hold all of the next one."""
+        self._filled_bytes += nbytes
+        rest = self._buffer[: self._filled_bytes]
+        while len(rest) >= (end := _LENGTH_BYTES + int.from_bytes(rest[:_LENGTH_BYTES])):
+            self._dispatch(pickle.loads(rest[_LENGTH_BYTES:end]))
+            rest = rest[end:]
+        if len(rest) < self._filled_bytes or end > len(self._buffer):
+            self._buffer, self._filled_bytes = memoryview(bytearray(max(end, _BUFFER_BYTES))), len(rest)
+            self._buffer[: len(rest)] = rest
+
+    def pause_writing(self) -> None:
+        self._is_paused = True
+
+    def resume_writing(self) -> None:
+        self._is_paused = False
+        self._flush()
 
     def _dispatch(self, message: _Call | _Reply | _Cancel) -> None:
         if isinstance(message, _Call):
@@ -151,8 +172,16 @@ class Endpoint(asyncio.Protocol, Generic[Remote]):
 
     def _send(self, message: _Call | _Reply | _Cancel) -> None:
         if self._transport is not None and not self._transport.is_closing():
-            data = pickle.dumps(message, pickle.HIGHEST_PROTOCOL)
-            self._transport.write(len(data).to_bytes(_LENGTH_BYTES) + data)
+            parts: list[bytes] = []  # A large value is a part of its own, which is not a copy.
+            pickle.Pickler(types.SimpleNamespace(write=parts.append), pickle.HIGHEST_PROTOCOL).dump(message)
+            parts[0] = sum(map(len, parts)).to_bytes(_LENGTH_BYTES) + parts[0]
+            for part in (memoryview(bytes(each)) for each in parts):
+                self._unsent.extend(part[at : at + _PIECE_BYTES] for at in range(0, len(part), _PIECE_BYTES))
+            self._flush()
+
+    def _flush(self) -> None:
+        while self._unsent and not self._is_paused and self._transport and not self._transport.is_closing():
+            self._transport.write(self._unsent.popleft())
 
 
 def _portable(error: Exception) -> Exception:

@@ -14,6 +14,7 @@ import msgspec
 from plasmacloud.base.address import Address, parse_address
 from plasmacloud.base.descriptors import raise_descriptor_limit
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.memory.allocator import keep_large_buffers
 from plasmacloud.base.signals import stop_on_signals
 from plasmacloud.base.tasks import cancel_all, run_until_first_ends
 from plasmacloud.base.tls import ServerTls, TlsFiles
@@ -41,6 +42,8 @@ from plasmacloud.vmc.tls_credentials import TlsCredentials, is_complete, speaks_
 
 _NAME = re.compile(r"[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?")
 _CLAIM_S = 1.0
+_SPARE_BYTES = 32 << 20
+"""The buffers of the batches that one copy of a disk has in flight."""
 _SWITCH_S = 0.0005
 """The longest that a guest's request waits for the interpreter while the event loop computes."""
 _EVERYWHERE = ("0.0.0.0", "::")
@@ -118,6 +121,7 @@ def worker_spawner(count: int) -> Iterator[Spawner | None]:
     os.umask(0o077)  # Guests' disks are private.
     sys.setswitchinterval(_SWITCH_S)
     raise_descriptor_limit()
+    keep_large_buffers(_SPARE_BYTES, arenas=1)
     with contextlib.closing(Spawner(count)) if count else contextlib.nullcontext() as spawner:
         yield spawner
 

@@ -1,13 +1,13 @@
 """Receives the files of a snapshot from a client, which is how a backup's data enters a pool.
 
-Receiving, writing and syncing overlap. An upload with a token records how much of it is durable, and its draft outlives
-the connection and the server's process for a while, so that the client can continue it.
+An upload with a token records how much of it is durable, and its draft outlives the connection and the server's process
+for a while, so that the client can continue it.
 """
 
 import asyncio
 import contextlib
 import functools
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 
 from plasmacloud.base.files.free_space import Fullness, measure
@@ -18,10 +18,11 @@ from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles, UploadState
 from plasmacloud.vmc.storage.builtin.snapshots.follower import SnapshotFollower
 from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES
-from plasmacloud.vmc.storage.shared.images.importing import UPLOAD_IDLE_S, Parts, receive_writes
+from plasmacloud.vmc.storage.shared.images.importing import UPLOAD_IDLE_S, receive_writes
+from plasmacloud.vmc.storage.shared.images.pipeline import Batch, Piece, store
 from plasmacloud.vmc.storage.shared.images.protocol import Answer, ImageRefused, ImportSnapshot, WriteExtents
 from plasmacloud.vmc.storage.shared.images.session import Session
-from plasmacloud.vmc.storage.shared.images.volume_io import SYNC_BYTES, check_space
+from plasmacloud.vmc.storage.shared.images.volume_io import check_space
 
 
 class UploadPromises:
@@ -146,31 +147,18 @@ async def _receive_volumes(
     record: Callable[[int], None] = lambda _: None,
     note_written: Callable[[int], None] = lambda _: None,
 ) -> None:
-    def sync(written_bytes: int) -> None:
+    def sync(_: Piece, written_bytes: int) -> None:
         for copy in copies.values():
             copy.sync()
-        record(written_bytes)
+        record(done_bytes + written_bytes)
+
+    async def receive() -> AsyncIterator[Batch]:
+        async for batch in receive_writes(session, sizes, done_bytes):
+            check_space(paths[batch[0].volume].parent, size_bytes := sum(len(piece.data) for piece in batch))
+            yield batch
+            note_written(size_bytes)
 
     copies = {it: await asyncio.to_thread(SharingCopy, paths[it], sizes[it], resumes=bool(done_bytes)) for it in paths}
-    writing = syncing = asyncio.create_task(asyncio.sleep(0))
-    synced_bytes = done_bytes
-    try:
-        async for volume, parts, size_bytes in receive_writes(session, sizes, done_bytes):
-            await writing
-            if done_bytes - synced_bytes >= SYNC_BYTES:
-                await syncing
-                syncing = asyncio.create_task(asyncio.to_thread(sync, synced_bytes := done_bytes))
-            check_space(paths[volume].parent, size_bytes)
-            writing = asyncio.create_task(asyncio.to_thread(_write, copies[volume], parts))
-            done_bytes += size_bytes
-            note_written(size_bytes)
-    finally:
-        await asyncio.gather(writing, syncing, return_exceptions=True)
-    await asyncio.gather(writing, syncing)
+    await store(receive(), lambda piece: copies[piece.volume].write_piece(piece), sync)
     for copy in copies.values():
         await asyncio.to_thread(copy.finish)
-
-
-def _write(copy: SharingCopy, parts: Parts) -> None:
-    for offset, data in parts:
-        copy.write(offset, data)

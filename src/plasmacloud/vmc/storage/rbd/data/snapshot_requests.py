@@ -23,8 +23,10 @@ from plasmacloud.vmc.storage.shared.ceph.disk_record import Fenced, RbdImage, Rb
 from plasmacloud.vmc.storage.shared.ceph.librados import CephError
 from plasmacloud.vmc.storage.shared.ceph.librbd import Image, create_image
 from plasmacloud.vmc.storage.shared.ceph.owned_images import open_owned
+from plasmacloud.vmc.storage.shared.chunks import sparse_parts
 from plasmacloud.vmc.storage.shared.disks.usage import Usage
-from plasmacloud.vmc.storage.shared.images.importing import UPLOAD_IDLE_S, Parts, receive_writes
+from plasmacloud.vmc.storage.shared.images.importing import UPLOAD_IDLE_S, receive_writes
+from plasmacloud.vmc.storage.shared.images.pipeline import Batch
 from plasmacloud.vmc.storage.shared.images.protocol import (
     Answer,
     CheckRollback,
@@ -147,9 +149,9 @@ class SnapshotRequests:
                 await call(create_image, ceph, entry.name, sizes[volume])
                 images[volume] = await stack.enter_async_context(entered(open_owned(ceph, entry)))
             unchecked_bytes = 0
-            async for volume, parts, size_bytes in receive_writes(session, sizes):
-                await call(_write, images[volume], parts)
-                if (unchecked_bytes := unchecked_bytes + size_bytes) >= _SPACE_CHECK_BYTES:
+            async for batch in receive_writes(session, sizes):
+                await call(_write, images[batch[0].volume], batch)
+                if (unchecked_bytes := unchecked_bytes + sum(len(piece.data) for piece in batch)) >= _SPACE_CHECK_BYTES:
                     await check_space(ceph, _SPACE_CHECK_BYTES)
                     unchecked_bytes = 0
             for image in images.values():
@@ -157,7 +159,8 @@ class SnapshotRequests:
             return {volume: await call(image.describe) for volume, image in images.items()}
 
 
-def _write(image: Image, parts: Parts) -> None:
-    for offset, data in parts:
-        if data != bytes(len(data)):
-            image.write(offset, data)
+def _write(image: Image, batch: Batch) -> None:
+    for piece in batch:
+        for offset, _, data in sparse_parts(piece.offset, piece.data):
+            if data is not None:
+                image.write(offset, data)

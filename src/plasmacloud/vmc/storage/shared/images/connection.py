@@ -4,7 +4,7 @@ import asyncio
 import bisect
 import contextlib
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from typing import Final, NamedTuple, Self
 
 import msgspec
@@ -12,9 +12,10 @@ import msgspec
 from plasmacloud.base.address import parse_address
 from plasmacloud.vmc.model.bad_blocks import UNVERIFIED_ADVICE
 from plasmacloud.vmc.model.devices import ROOT_DISK
-from plasmacloud.vmc.storage.shared.chunks import chunk_range, digest, intersection, joined, split_chunks
+from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, chunk_range, digest, intersection, joined, split_chunks
+from plasmacloud.vmc.storage.shared.images import streams
+from plasmacloud.vmc.storage.shared.images.pipeline import Piece
 from plasmacloud.vmc.storage.shared.images.protocol import (
-    LINE_BYTES,
     Answer,
     Extent,
     ImageOutcomeUnknown,
@@ -32,8 +33,6 @@ from plasmacloud.vmc.storage.shared.images.protocol import (
 )
 from plasmacloud.vmc.storage.shared.images.volume_io import split_extents
 
-_PIECE_BYTES: Final = 256 << 10
-"""The socket usually takes this much at once, so that the transport need not copy it."""
 _CONNECT_S: Final = 5.0
 _ANSWER_S: Final = 120.0
 """The response timeout. It is long because an import is acknowledged only once the image is on stable storage."""
@@ -64,7 +63,7 @@ class Connection:
     async def __aenter__(self) -> Self:
         host, port = parse_address(self._address)
         async with self._within(_CONNECT_S):
-            self._reader, self._writer = await asyncio.open_connection(host, port, limit=LINE_BYTES, ssl=self._context)
+            self._reader, self._writer = await streams.connect(host, port, self._context)
         return self
 
     async def __aexit__(self, *_exception: object) -> None:
@@ -97,9 +96,7 @@ class Connection:
         async with self._within(_ANSWER_S):
             if message:
                 self._writer.write(message)
-            for start in range(0, len(data), _PIECE_BYTES):
-                await self._writer.drain()
-                self._writer.write(memoryview(data)[start : start + _PIECE_BYTES])
+            await streams.write_bulk(self._writer, data)
             answer = await read_line(self._reader, Answer)
         assert isinstance(answer, Answer)
         if self._answered is not None:
@@ -245,20 +242,34 @@ class RemoteVolumes:
         """Read a range that lies within the volume."""
         return b"".join([(await self._read(volume, [each]))[1] for each in split_extents([(offset, length)])])
 
+    async def read_pieces(self, volume: str, extents: Iterable[Extent]) -> AsyncGenerator[Piece, None]:
+        """Yield the verified data of sorted extents. That of a disk in a built-in pool comes with its CRCs."""
+        for offset, length in split_extents(joined(extents)):
+            is_aligned = not offset % BLOCK_BYTES and (
+                not length % BLOCK_BYTES or offset + length == self.sizes[volume]
+            )
+            request = ReadRange(volume=volume, offset=offset, length=length, with_crcs=self.verifies and is_aligned)
+            async with self._lock:
+                answer = await self._connection.ask(request)
+                data = await self._connection.read(length)
+            self.bytes_read += length
+            yield Piece(volume, offset, data, answer.crcs)
+
     async def read_blocks(
         self, volume: str, offset: int, similar: bytes, *, with_crcs: bool = True
     ) -> tuple[bytes, bytes]:
         """Read at most `READ_BYTES` with their CRCs, and transfer only the chunks that differ from ``similar``."""
-        chunks = split_chunks(similar)
+        chunks = split_chunks(memoryview(similar))
         known = await asyncio.to_thread(lambda: tuple(map(digest, chunks)))
         request = ReadRange(volume=volume, offset=offset, length=len(similar), known=known, with_crcs=with_crcs)
         async with self._lock:
             answer = await self._connection.ask(request)
-            for index, chunk in enumerate(chunks):
-                if index not in answer.omitted:
-                    chunks[index] = await self._connection.read(len(chunk))
-                    self.bytes_read += len(chunk)
-        return b"".join(chunks), answer.crcs
+            sent = [index for index in range(len(chunks)) if index not in answer.omitted]
+            data = await self._connection.read(sum(len(chunks[index]) for index in sent))
+        self.bytes_read += len(data)
+        for index, chunk in zip(sent, split_chunks(memoryview(data)), strict=True):
+            chunks[index] = chunk
+        return b"".join(chunks) if answer.omitted else data, answer.crcs
 
     async def narrow(self, volume: str, start: int = 0, *, changed: bool = False, kept: Sequence[Extent] = ()) -> None:
         """Tell the server which data will not be read any more; see `Narrow`."""

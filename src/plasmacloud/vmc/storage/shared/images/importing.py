@@ -9,34 +9,37 @@ An import is refused unless every online server has space for the image's data.
 import asyncio
 import functools
 import hashlib
+import itertools
 from collections.abc import AsyncIterator, Callable, Mapping
 from pathlib import Path
 from typing import Final
 
 from plasmacloud.vmc.qemu_programs import Qemu
-from plasmacloud.vmc.storage.shared.block_set import pieces
+from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES
 from plasmacloud.vmc.storage.shared.images.allowance import ImageAllowance
 from plasmacloud.vmc.storage.shared.images.boot_check import UnbootableImageError, check_bootable
 from plasmacloud.vmc.storage.shared.images.formats import Image, ImageError, recognise
-from plasmacloud.vmc.storage.shared.images.protocol import READ_BYTES, Answer, ImageRefused, ImportImage, WriteExtents
+from plasmacloud.vmc.storage.shared.images.pipeline import Batch, Piece, store
+from plasmacloud.vmc.storage.shared.images.protocol import (
+    CRC_BYTES,
+    READ_BYTES,
+    Answer,
+    ImageRefused,
+    ImportImage,
+    WriteExtents,
+)
 from plasmacloud.vmc.storage.shared.images.qemu_img import disk_size
 from plasmacloud.vmc.storage.shared.images.session import Session
 from plasmacloud.vmc.storage.shared.images.truncation import check_complete
 from plasmacloud.vmc.storage.shared.images.volume_io import (
-    SYNC_BYTES,
     check_space,
     finish_file,
     sync_path,
     write_sparse,
 )
 
-_PIECE_BYTES: Final = 512 << 10
-"""Larger reads make the stream grow and copy its buffer repeatedly."""
 UPLOAD_IDLE_S: Final = 600.0
 """A restore may wait for its backup destination between two writes."""
-
-Parts = list[tuple[int, bytes]]
-"""Pieces of data, each with its offset."""
 
 
 async def receive_file(
@@ -52,22 +55,24 @@ async def receive_file(
     check_space(draft.parent, announced_bytes, "the image")
     allowance.check(request.size_bytes)
     await asyncio.to_thread(draft.touch, exist_ok=write is not None)
-    store = write or functools.partial(write_sparse, draft)
+    write_part = write or functools.partial(write_sparse, draft)
     digest, size_bytes = hashlib.sha256(), 0
 
-    def append(data: bytes) -> None:
-        store(size_bytes, data)
-        digest.update(data)
-        if size_bytes % SYNC_BYTES + len(data) >= SYNC_BYTES:
-            sync_path(draft)
-
-    await session.respond(Answer())
-    while data := await session.receive_part():
-        check_space(draft.parent, max(announced_bytes - size_bytes, len(data)), "the image")
-        allowance.check(size_bytes + len(data))
-        await asyncio.to_thread(append, data)
-        size_bytes += len(data)
+    async def receive() -> AsyncIterator[Batch]:
+        nonlocal size_bytes
         await session.respond(Answer())
+        while data := await session.receive_part():
+            check_space(draft.parent, max(announced_bytes - size_bytes, len(data)), "the image")
+            allowance.check(size_bytes + len(data))
+            yield [Piece("", size_bytes, data)]
+            size_bytes += len(data)
+            await session.respond(Answer())
+
+    def append(piece: Piece) -> None:
+        write_part(piece.offset, piece.data)
+        digest.update(piece.data)
+
+    await store(receive(), append, lambda *_: sync_path(draft))
     await asyncio.to_thread(finish_file, draft, size_bytes)
     if request.size_bytes not in (0, size_bytes):
         raise ImageRefused(f"the image has {size_bytes} bytes instead of {request.size_bytes}")
@@ -76,18 +81,27 @@ async def receive_file(
     return await asyncio.to_thread(_validate, qemu, draft, request), digest.hexdigest()
 
 
-async def receive_writes(
-    session: Session, sizes: Mapping[str, int], done_bytes: int = 0
-) -> AsyncIterator[tuple[str, Parts, int]]:
-    """Accept an `ImportSnapshot`, and yield the volume, parts and size of each write before acknowledging it."""
+async def receive_writes(session: Session, sizes: Mapping[str, int], done_bytes: int = 0) -> AsyncIterator[Batch]:
+    """Accept an `ImportSnapshot`, and yield the pieces of each write before acknowledging it."""
     await session.respond(Answer(done_bytes=done_bytes))
     while (write := await session.receive(WriteExtents, UPLOAD_IDLE_S)).extents:
-        total, size_bytes = sum(length for _, length in write.extents), sizes.get(write.volume, 0)
-        if total > READ_BYTES or not all(0 <= at < at + length <= size_bytes for at, length in write.extents):
-            raise ImageRefused("a write is too large, or lies outside its volume")
-        parts = pieces(write.extents, _PIECE_BYTES)
-        yield write.volume, [(offset, await session.receive_bytes(length)) for offset, length in parts], total
+        _check_write(write, sizes.get(write.volume, 0))
+        extents = itertools.zip_longest(write.extents, write.crcs, fillvalue=b"")
+        yield [Piece(write.volume, at, await session.receive_bytes(length), crcs) for (at, length), crcs in extents]
         await session.respond(Answer())
+
+
+def _check_write(write: WriteExtents, size_bytes: int) -> None:
+    total = sum(length for _, length in write.extents)
+    if total > READ_BYTES or not all(0 <= at < at + length <= size_bytes for at, length in write.extents):
+        raise ImageRefused("a write is too large, or lies outside its volume")
+    expected = [
+        -(-length // BLOCK_BYTES) * CRC_BYTES
+        for at, length in write.extents
+        if not at % BLOCK_BYTES and (not length % BLOCK_BYTES or at + length == size_bytes)
+    ]
+    if write.crcs and (len(expected) < len(write.extents) or list(map(len, write.crcs)) != expected):
+        raise ImageRefused("the checksums of a write do not fit its blocks")
 
 
 def _validate(qemu: Qemu, draft: Path, request: ImportImage) -> Image:

@@ -16,7 +16,8 @@ from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.tls import ServerTls
 from plasmacloud.client import Client, ClientError, Unavailable
 from plasmacloud.vmc.model.records import IMAGE_SERVERS, ImageServer, encode_record
-from plasmacloud.vmc.storage.shared.images.protocol import LINE_BYTES, Answer, Request, kind_of
+from plasmacloud.vmc.storage.shared.images import streams
+from plasmacloud.vmc.storage.shared.images.protocol import Answer, Request, kind_of
 from plasmacloud.vmc.storage.shared.images.session import Session
 
 _LEASE_S: Final = 3
@@ -51,9 +52,7 @@ async def serving_requests(
             writer.close()
 
     try:
-        server = await asyncio.start_server(
-            serve, listen.host, listen.port, limit=LINE_BYTES, ssl=None if tls is None else tls.context
-        )
+        server = await streams.listen(serve, listen.host, listen.port, None if tls is None else tls.context)
     except OSError as error:
         reason = os.strerror(error.errno) if error.errno and error.errno > 0 else str(error)
         where = f"{listen.host}, port {listen.port}" if listen.port else listen.host

@@ -22,6 +22,8 @@ from plasmacloud.vmc.model.scrubs import WalkProgress
 
 PART_BYTES: Final = 1 << 20
 HOLE: Final = 1 << 31
+CRC_BYTES: Final = 4
+"""The length of each block's checksum in a message."""
 LINE_BYTES: Final = 1 << 20
 READ_BYTES: Final = 4 << 20
 """The limit on the length of a `ReadRange`."""
@@ -226,6 +228,8 @@ class WriteExtents(msgspec.Struct, frozen=True, kw_only=True, tag="write"):
 
     volume: str = ""
     extents: tuple[Extent, ...] = ()
+    crcs: tuple[bytes, ...] = ()
+    """For each extent of whole blocks, the CRCs against which another pool has verified it. The server may use them."""
 
 
 class CheckRollback(msgspec.Struct, frozen=True, kw_only=True, tag="check-rollback"):
@@ -302,7 +306,10 @@ class ReadRange(msgspec.Struct, frozen=True, kw_only=True, tag="read"):
     skip_bad: bool = False
     """Send zeros for bad blocks, and list them in `Answer.extents`."""
     with_crcs: bool = False
-    """Ask for `Answer.crcs` of an image or a snapshot. A bad block is then sent as it is, and is not an error."""
+    """Ask for the `Answer.crcs` of whole blocks. A bad block of an image or a snapshot is then sent, and is no error.
+
+    A disk's bad block stays an error, and its server may answer without CRCs.
+    """
 
 
 class Narrow(msgspec.Struct, frozen=True, kw_only=True, tag="narrow"):

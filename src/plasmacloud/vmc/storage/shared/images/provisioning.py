@@ -27,13 +27,13 @@ from plasmacloud.vmc.storage.shared.images.formats import (
 )
 from plasmacloud.vmc.storage.shared.images.image_files import files_of, inbox_files_of, stored_images
 from plasmacloud.vmc.storage.shared.images.linux_image import obtain_linux_image
+from plasmacloud.vmc.storage.shared.images.pipeline import copy_volume
 from plasmacloud.vmc.storage.shared.images.protocol import PART_BYTES
 from plasmacloud.vmc.storage.shared.images.qemu_img import convert_to_raw, disk_size
 from plasmacloud.vmc.storage.shared.images.volume_io import (
     CopyProgress,
     FileSource,
     Verifier,
-    copy_volume,
     finish_file,
     split_extents,
 )

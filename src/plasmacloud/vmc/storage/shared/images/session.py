@@ -8,7 +8,7 @@ from typing import Any, Final, Protocol, TypeVar
 import msgspec
 
 from plasmacloud.base.tasks import cancel_all
-from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, digest, split_chunks
+from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, digest, is_zero, split_chunks
 from plasmacloud.vmc.storage.shared.images.protocol import (
     HOLE,
     PART_BYTES,
@@ -22,6 +22,7 @@ from plasmacloud.vmc.storage.shared.images.protocol import (
     ReadRange,
     read_line,
 )
+from plasmacloud.vmc.storage.shared.images.streams import write_bulk
 from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, FileSource, VolumeSource
 
 IDLE_S: Final = 60.0
@@ -41,6 +42,7 @@ class LiveSource(Protocol):
 
     async def extents(self, volume: str, *, changed: bool = False, within: Extent | None = None) -> list[Extent]: ...
     async def read_many(self, volume: str, ranges: Sequence[Extent]) -> bytes: ...
+    async def read_blocks(self, volume: str, offset: int, length: int) -> tuple[bytes, bytes]: ...
     async def bad_chunks(self, volume: str, within: Extent | None) -> list[Extent]: ...
     async def narrow(self, request: Narrow) -> None: ...
 
@@ -85,8 +87,8 @@ class Session:
     async def send(self, data: bytes) -> None:
         if self._writer.is_closing():
             raise ConnectionResetError
-        self._writer.write(data)
         async with asyncio.timeout(IDLE_S):
+            await write_bulk(self._writer, data)
             await self._writer.drain()
 
     def check_connected(self) -> None:
@@ -138,8 +140,8 @@ class Session:
         bad: list[Extent] = []
         crcs = b""
         try:
-            if request.with_crcs and isinstance(source, FileSource):
-                data, crcs = await source.read_blocks(request.volume, *ranges[0])
+            if request.with_crcs and (stored := source if isinstance(source, FileSource) else live):
+                data, crcs = await stored.read_blocks(request.volume, *ranges[0])
             else:
                 data = await (
                     live.read_many(request.volume, ranges) if live else source.read(request.volume, *ranges[0])
@@ -183,7 +185,9 @@ async def _read_around(source: VolumeSource, volume: str, ranges: Sequence[Exten
 
 
 def _omit_known(data: bytes, known: tuple[bytes, ...]) -> tuple[tuple[int, ...], bytes]:
-    chunks = split_chunks(data)
-    digests = enumerate(map(digest, chunks[: len(known)]))
-    omitted = tuple(index for index, found in digests if known[index] in (found, found[: len(found) // 2]))
-    return omitted, b"".join(chunk for index, chunk in enumerate(chunks) if index not in omitted)
+    def matches(chunk: memoryview, expected: bytes) -> bool:
+        return expected in (found := digest(chunk), found[: len(found) // 2]) if expected else is_zero(chunk)
+
+    chunks = split_chunks(memoryview(data))
+    omitted = tuple(index for index, is_equal in enumerate(map(matches, chunks, known)) if is_equal)
+    return omitted, b"".join(chunk for index, chunk in enumerate(chunks) if index not in omitted) if omitted else data

@@ -1,4 +1,4 @@
-"""Copies sparse volumes, from local files or from any other `VolumeSource`.
+"""The sources of sparse volumes, and the operations on files that `pipeline` needs to copy them.
 
 Each blocking call opens its file itself. A thread outlives a cancelled task, and must not be left with a descriptor
 number that has been reused for another file.
@@ -9,15 +9,14 @@ import contextlib
 import errno
 import fcntl
 import os
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final, Protocol, Self
 
 from plasmacloud.base.files.free_space import Fullness, measure
-from plasmacloud.base.tasks import overlapped
 from plasmacloud.base.units import format_size
 from plasmacloud.vmc.storage.shared.chunks import joined, sparse_parts, write_at
-from plasmacloud.vmc.storage.shared.images.protocol import PART_BYTES, READ_BYTES, Extent, NoSpace
+from plasmacloud.vmc.storage.shared.images.protocol import READ_BYTES, Extent, NoSpace
 from plasmacloud.vmc.storage.shared.page_cache import DropBehind
 
 SYNC_BYTES: Final = 64 << 20
@@ -148,22 +147,6 @@ def split_extents(extents: Iterable[Extent], most_bytes: int = READ_BYTES) -> It
             yield start, min(most_bytes, offset + length - start)
 
 
-@contextlib.asynccontextmanager
-async def read_ahead(
-    source: VolumeSource, volume: str, extents: Iterable[Extent]
-) -> AsyncIterator[AsyncIterator[tuple[int, bytes]]]:
-    """Yield the offset and the data of each piece of some extents, in order. The next piece is read meanwhile."""
-
-    async def read(offset: int, length: int) -> tuple[int, bytes]:
-        async with turn:  # A download can only be read in order.
-            return offset, await source.read(volume, offset, length)
-
-    # Only a remote source gains from large reads. A verified local read holds several copies of its data.
-    turn, most_bytes = asyncio.Lock(), PART_BYTES if isinstance(source, FileSource) else READ_BYTES
-    async with overlapped((read(*each) for each in split_extents(extents, most_bytes)), 2) as pieces:
-        yield pieces
-
-
 def reflink(source: Path, target: Path) -> bool:
     """Make ``target`` share the blocks of ``source``. Without reflinks, leave it empty and return False. Blocks."""
     with source.open("rb") as reader, target.open("wb") as writer:
@@ -182,28 +165,6 @@ def check_space(directory: Path, size_bytes: int, subject: str = "the copy") -> 
     if size_bytes > (free := space.until(Fullness.BACKFILLFULL)):
         hint = f"{format_size(space.margin(Fullness.BACKFILLFULL))} is reserved for the writes of guests"
         raise NoSpace(f"{subject} needs {format_size(size_bytes)}, but {format_size(free)} is free", hint=hint)
-
-
-async def copy_volume(
-    source: VolumeSource, volume: str, target: Path, progress: CopyProgress, *, keep_reserve: bool = True
-) -> None:
-    """Write a whole volume to a new sparse file, and sync it. Raises `OSError` and `PlasmaError`."""
-    await asyncio.to_thread(create_sparse, target, source.sizes[volume])
-    extents = await source.extents(volume)
-    if keep_reserve:
-        check_space(target.parent, sum(length for _, length in extents))
-    progress.total_bytes += sum(length for _, length in extents)
-    unsynced = 0
-    async with read_ahead(source, volume, extents) as pieces:
-        async for offset, data in pieces:
-            if keep_reserve:
-                check_space(target.parent, len(data))
-            await asyncio.to_thread(write_sparse, target, offset, data)
-            if (unsynced := unsynced + len(data)) >= SYNC_BYTES:
-                await asyncio.to_thread(sync_path, target)
-                unsynced = 0
-            progress.advance(len(data))
-    await asyncio.to_thread(sync_path, target)
 
 
 def write_sparse(path: Path, offset: int, data: bytes) -> None:
