@@ -19,7 +19,7 @@ def find_benches() -> dict[str, str]:
     """Name and first line of each bench. Reads the files; imports nothing."""
     benches = {}
     for module in pkgutil.iter_modules([str(Path(__file__).parent)]):
-        source = (Path(__file__).parent / f"{module.name}.py").read_text()
+        source = (Path(__file__).parent / (module.name + ("/__init__.py" if module.ispkg else ".py"))).read_text()
         if not module.name.startswith("_") and "\ndef main(" in source:
             benches[module.name] = source.split('"""')[1].splitlines()[0]
     return benches

@@ -23,13 +23,13 @@ from typing import Final
 import aiohttp
 import msgspec
 
-from bench._recorded_cluster import VMS_PER_HOST, recorded_cluster
+from bench._recorded_cluster import VMS_PER_HOST, recorded_cluster, write_records
 from bench.harness import BenchError
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.tls import ClientTls
 from plasmacloud.base.waiting import Polling
-from plasmacloud.client import Client, Txn, put
+from plasmacloud.client import Client
 from plasmacloud.cluster.join.admission import USUAL_ROLES
 from plasmacloud.cluster.roles import API_PORT, CLUSTER_PORT, CONSOLE_PORT
 from plasmacloud.sandbox.cloud.local_cloud import LocalCloud
@@ -83,7 +83,7 @@ async def _measure_cluster(
         closed = [stack.enter_context(socket.socket()) for _ in range(hosts)]  # These refuse every connection.
         for number, each in enumerate(closed, 3):
             each.bind((f"{network}.{number}", 0))
-        await _write(client, recorded_cluster(["{}:{}".format(*each.getsockname()) for each in closed]))
+        await write_records(client, recorded_cluster(["{}:{}".format(*each.getsockname()) for each in closed]))
         connector = aiohttp.TCPConnector(ssl=ssl.create_default_context(cafile=first.tls.authority))
         http = aiohttp.ClientSession(
             connector=connector,
@@ -126,17 +126,6 @@ async def _start_prometheus(cloud: LocalCloud, folder: Path, stack: contextlib.A
     stack.callback(process.kill)
     process.start()
     return token, f"http://{address}"
-
-
-async def _write(client: Client, records: dict[str, bytes]) -> None:
-    """Write each VM's records in one transaction, or the controller would place the VM itself."""
-    txn = Txn()
-    for key, value in records.items():
-        if len(txn.success) >= (100 if key.startswith(VMS) else 128):
-            await client.txn(txn)
-            txn = Txn()
-        txn = txn.then(put(key, value))
-    await client.txn(txn)
 
 
 async def _watch_console(http: aiohttp.ClientSession, machine: MachinePlan) -> None:

@@ -71,6 +71,7 @@ _DEBIAN_PACKAGES = {
     "third-party/tests": ("mmdebstrap", "fdisk", "e2fsprogs", "dosfstools"),
     "third-party/opentofu-example": ("mmdebstrap", "fdisk", "e2fsprogs", "dosfstools"),
     "figures/disk": ("fio", "nbdkit"),
+    "figures/features": ("restic", "prometheus"),
     "figures/growth": ("nbdkit", "libnbd-bin"),
     "figures/metrics": ("victoria-metrics",),
     "figures/metrics-churn": ("victoria-metrics",),

@@ -24,6 +24,7 @@ LAYOUTS: dict[str, dict[str, str]] = {
             r"(\w+), server (\d+): (.+) MiB without disks, (.+) MiB with (\d+) idle disks: (.+) MiB for each"
         )
     },
+    "features": {},
     "growth": {},
     "restore": {
         "mode|sent per replica|time|command's peak memory|server's peak memory": (
