@@ -61,14 +61,21 @@ class Pool:
     """A one-member store and ``count`` storage servers with their defaults, apart from ``flags``.
 
     With ``pki``, all use its certificate ``n1``. With ``one_primary``, the first server is on the host of all VMs.
+    ``python`` runs the store and the servers, and may belong to another checkout.
     """
 
     def __init__(
-        self, directory: Path, count: int, *flags: str, pki: Path | None = None, one_primary: bool = False
+        self,
+        directory: Path,
+        count: int,
+        *flags: str,
+        pki: Path | None = None,
+        one_primary: bool = False,
+        python: str = sys.executable,
     ) -> None:
         client, peer, *ports = (f"{HOST}:{port}" for port in free_ports(2 + count, HOST))
         self.endpoint = client
-        plasma = [sys.executable, "-m", "plasmacloud"]
+        plasma = [python, "-m", "plasmacloud"]
         store = ["chainfire", "serve", "--name", "n1", "--data-dir", str(directory / "store")]
         store += ["--initial-cluster", f"n1={peer}", "--listen-client", client, "--listen-peer", peer]
         self._tls = None if pki is None else ClientTls(TlsFiles.of(pki, "n1"))

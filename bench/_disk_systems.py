@@ -18,6 +18,9 @@ from plasmacloud.client.locked_command import descendants
 from plasmacloud.vmc import local_disk_socket
 
 _START_S: Final = 60.0
+_KEEP_BUFFERS: Final = f"GLIBC_TUNABLES=glibc.malloc.mmap_threshold={16 << 20}:glibc.malloc.trim_threshold={64 << 20}"
+"""A VM's requests use the guest's memory, but qemu-nbd allocates a buffer for each. By default, it then spends a third
+of its time on the page faults of large requests."""
 
 
 class Disk(NamedTuple):
@@ -55,8 +58,9 @@ class System:
         replicas: int,
         *,
         pool_flags: Sequence[str],
+        pool_python: str = sys.executable,
     ) -> None:
-        self._pool_flags = pool_flags
+        self._pool_flags, self._pool_python = pool_flags, pool_python
         self._stack, self._directory, self._pki = stack, directory, pki
         self._disks: list[Disk] = []
         self._servers = self._start(replicas)
@@ -122,13 +126,14 @@ class System:
         argv = ["qemu-nbd", "--persistent", "--shared=4", "--cache=writeback", "-k", str(socket)]
         argv += ["--object", f"tls-creds-x509,id=tls,endpoint=client,dir={self._pki}"] if self._pki else []
         argv += [f"--pid-file={pid_file}", "--image-opts", self._create(name, size_bytes)]
-        self._disks.append(Disk(name, f"nbd+unix:///?socket={socket}", size_bytes, self._run(argv, pid_file).pid))
+        qemu = self._run(argv, pid_file, _KEEP_BUFFERS)
+        self._disks.append(Disk(name, f"nbd+unix:///?socket={socket}", size_bytes, qemu.pid))
         return self._disks[-1]
 
-    def _run(self, argv: list[str], pid_file: Path) -> ManagedProcess:
+    def _run(self, argv: list[str], pid_file: Path, *environment: str) -> ManagedProcess:
         """Start a server, and wait for the PID file that it writes once it listens."""
         log = pid_file.with_suffix(".log")
-        process = ManagedProcess(argv[0], argv, log_path=log)
+        process = ManagedProcess(argv[0], ["env", *environment, *argv], log_path=log)
         process.start()
         self._stack.callback(process.kill)
         deadline = time.monotonic() + _START_S
@@ -147,7 +152,7 @@ class RemotePool(System):
     def _start(self, replicas: int) -> list[ManagedProcess]:
         local_disk_socket.create_directory(self._directory)
         flags = ["--overcommit", "1000", "--host-data-dir", str(self._directory), *self._pool_flags]
-        pool = Pool(self._directory, replicas, *flags, pki=self._pki, one_primary=True)
+        pool = Pool(self._directory, replicas, *flags, pki=self._pki, one_primary=True, python=self._pool_python)
         self._pool = self._stack.enter_context(pool.running())
         pool.wait_for_servers()
         return list(pool.servers.values())

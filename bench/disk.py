@@ -14,16 +14,19 @@ requests per second, and the median CPU time per request of the servers, with th
 from a cache unless the row says otherwise. The pool runs compiled modules, as the package does, and its figures
 include the checksums of all writes and reads.
 
---systems and --loads select a part of the run.
+All disks are write-back, as those of a VM are. --systems and --loads select a part of the run. --baseline adds the
+pool of another checkout, such as that of the last release.
 """
 
 import argparse
 import contextlib
+import functools
 import json
 import os
 import shutil
 import statistics
 import subprocess
+import sys
 import tempfile
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -142,9 +145,21 @@ def run(systems: dict[str, System], arguments: argparse.Namespace) -> Results:
 
 
 def print_comparison(names: list[str], results: Results) -> None:
-    print(f"\n| load | {' | '.join(names)} |\n|---|{'---|' * len(names)}")
+    peers = [name for name in ("ceph", "baseline") if {"pool", name} <= {*names}]
+    heads = [*names, *(f"pool / {peer}" for peer in peers)]
+    print(f"\n| load | {' | '.join(heads)} |\n|---|{'---|' * len(heads)}")
     for load, row in results.items():
-        print(f"| {load.title} | {' | '.join(row[name].cell(load) for name in names)} |")
+        ratios = [f"{row['pool'].rate / row[peer].rate:.2f}" for peer in peers]
+        print(f"| {load.title} | {' | '.join([*(row[name].cell(load) for name in names), *ratios])} |")
+
+
+def prepare_baseline(checkout: Path) -> str:
+    """Compile another checkout's modules unless this one runs its sources, and return that checkout's interpreter."""
+    if not (python := checkout.absolute() / ".venv/bin/python").exists():
+        raise BenchError(f"{python} does not exist", hint=f"run ./dev compile in {checkout}")
+    if will_compiled_be_used(os.environ):
+        subprocess.run([python, "tools/compile_modules.py"], cwd=checkout, stdout=sys.stderr, timeout=1200, check=True)
+    return str(python)
 
 
 def print_rates_per_core(results: Results, secondaries: int) -> None:
@@ -166,6 +181,7 @@ def main() -> None:
     parser.add_argument("--directory", type=Path, help="where to put the data; use a real disk")
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=["pool", "local", "nbdkit", "ceph"])
     parser.add_argument("--loads", nargs="+", choices=LOADS, default=list(LOADS))
+    parser.add_argument("--baseline", type=Path, metavar="CHECKOUT", help="also measure the pool of this checkout")
     parser.add_argument("--no-ceph", action="store_true", help="leave out Ceph")
     parser.add_argument("--checksums", action="store_true", help=argparse.SUPPRESS)  # They are always included.
     parser.add_argument("--no-tls", action="store_true", help="use no encryption in any system")
@@ -183,17 +199,21 @@ def main() -> None:
     if {"pool", "local"} & {*names}:
         compile_nodes()
         print(f"the pool runs {'compiled modules' if will_compiled_be_used(os.environ) else 'the Python sources'}")
+    starters = {name: functools.partial(SYSTEMS[name], pool_flags=pool_flags) for name in names}
+    if arguments.baseline:
+        python = prepare_baseline(arguments.baseline)
+        starters["baseline"] = functools.partial(SYSTEMS["pool"], pool_flags=pool_flags, pool_python=python)
     print(f"{os.cpu_count()} cores, {arguments.replicas} replicas, {'without' if arguments.no_tls else 'with'} TLS")
     with tempfile.TemporaryDirectory(dir=arguments.directory) as temporary, contextlib.ExitStack() as stack:
         directory, systems = Path(temporary).resolve(), {}
         pki = None if arguments.no_tls else make_certificates(directory / "pki")
-        for name in names:
+        for name, start in starters.items():
             (directory / name).mkdir()
-            systems[name] = SYSTEMS[name](stack, directory / name, pki, arguments.replicas, pool_flags=pool_flags)
+            systems[name] = start(stack, directory / name, pki, arguments.replicas)
         results = run(systems, arguments)
         for name, system in systems.items():
             for number, description in enumerate(system.describe_memory(), 1):
                 print(f"{name}, server {number}: {description}")
-    print_comparison(names, results)
+    print_comparison([*systems], results)
     if {"pool", "local"} <= {*names}:
         print_rates_per_core(results, arguments.replicas - 1)
