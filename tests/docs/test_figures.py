@@ -19,6 +19,7 @@ from tools.manual.figures import (
 from tools.other_load import VERDICT_ONLY
 from tools.release_steps import decides_a_release
 
+from bench import disk
 from plasmacloud import __version__
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.lab.engine.plan import BASIC, COMPLETE
@@ -188,6 +189,13 @@ def test_columns_become_cells_and_other_lines_become_notes():
         "|CPU of 50 hosts |0.3 |0.4 |% |1 |<= 10 % |yes|\n"
         "|leases lost |0.0 |1.0 ||3 |||"
     )
+
+
+def test_the_manual_shows_every_row_of_the_disk_benchmark(capsys):
+    row = {"pool": disk.Result(1, 1, 1, 1, 1), "ceph": disk.Result(2, 1, 1, 1, 1)}
+    disk.print_comparison([*row], dict.fromkeys(disk.LOADS.values(), row))
+    cells = [line.split("|") for line in to_markdown("disk", published_part(capsys.readouterr().out)).splitlines()]
+    assert [(each[1], each[-2]) for each in cells[2:]] == [(f" {it.title} ", " 0.50 ") for it in disk.LOADS.values()]
 
 
 def test_a_row_of_the_lab_names_the_target_above_it():

@@ -73,7 +73,6 @@ LAYOUTS: dict[str, dict[str, str]] = {
 """For each benchmark, the headings of its tables, and the pattern that splits a line into the cells of that table."""
 
 OMITTED_ROWS = {
-    "disk": r"local |.*(flush, depth 32|8 disks|read, 32 disks|uncached|empty disk of 4 GiB)",
     "growth": r"drive-move|next backup: (read|peak)|restore in place: peak",
     "restore": r"stopped",
     "vm": r"CPU time of|of that: (keeper|storage)|agent is killed",
