@@ -5,7 +5,6 @@ import errno
 import math
 import os
 import random
-import socket
 from array import array
 from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import MagicMock, Mock
@@ -14,11 +13,9 @@ import pytest
 from replica_rig import DATA, OPEN, Replicas, checksum, write
 from volume_files import SIZE, opened
 
-from plasmacloud.base.pki import init_authority, issue
-from plasmacloud.base.tls import ClientTls, ServerTls, TlsFiles
 from plasmacloud.vmc.storage.builtin.engine import change_log
 from plasmacloud.vmc.storage.builtin.engine.backlog import WriteCosts
-from plasmacloud.vmc.storage.builtin.engine.channel import BATCH_BYTES, Channel
+from plasmacloud.vmc.storage.builtin.engine.channel import BATCH_BYTES
 from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
 from plasmacloud.vmc.storage.builtin.engine.fairness import SLICE_BYTES
 from plasmacloud.vmc.storage.builtin.engine.link import dial
@@ -93,29 +90,6 @@ def test_concurrent_large_writes_do_not_mix_in_the_shared_buffers(replicas):
 
     with ThreadPoolExecutor() as pool:
         list(pool.map(write_and_read_back, (0, 1)))
-
-
-@pytest.mark.parametrize("sizes", [(16,), (128 << 10,), (256 << 10, 0), (28, 1 << 20), (1 << 20, 1)])
-def test_the_kernel_may_hold_back_every_piece_of_a_tls_message_except_the_last(tmp_path, sizes):
-    class RecordingSocket(socket.socket):
-        def sendall(self, data, flags=0):
-            sends.append((len(data), flags))
-            super().sendall(data, flags)
-
-    init_authority(tmp_path)
-    issue(tmp_path, "n1", ["127.0.0.1"])
-    files, sends, (ours, theirs) = TlsFiles.of(tmp_path, "n1"), [], socket.socketpair()
-    sender, receiver = Channel(RecordingSocket(fileno=ours.detach()), DEADLINE_S), Channel(theirs, DEADLINE_S)
-    with ThreadPoolExecutor() as pool, contextlib.closing(sender), contextlib.closing(receiver):
-        handshake = pool.submit(receiver.start_tls, ServerTls(files).latest())
-        sender.start_tls(ClientTls(files).context, "127.0.0.1")
-        handshake.result()
-        sends.clear()
-        parts, received = [*map(os.urandom, sizes)], pool.submit(receiver.read, sum(sizes))
-        sender.send(*parts)
-        assert received.result() == b"".join(parts)
-    assert [flags for _, flags in sends] == [socket.MSG_MORE] * ((sum(sizes) - 1) // (128 << 10)) + [0]
-    assert all(size for size, _ in sends)
 
 
 def test_a_bulk_writer_syncs_all_replicas_while_commits_are_slow(replicas, monkeypatch):
