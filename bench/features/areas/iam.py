@@ -4,7 +4,7 @@ import contextlib
 from typing import Final
 
 from bench._services import in_flight
-from bench.features.cases import Area, Case, Reference, cli, iam, prepare, write
+from bench.features.cases import Area, Case, Reference, cli, iam, prepare, untimed, write
 from bench.features.installed import FLOORS, LOG_IN, ONE_WRITE, PLASMA_LOGIN, installed_cluster
 from bench.features.system import System
 from plasmacloud.iam.passwords import Passwords
@@ -52,6 +52,7 @@ AREA: Final = Area(
         cli("token delete $token_id", login=True),
         cli("iam totp status", login=True),
         cli("iam totp enable --password-file $password_file", login=True),
+        untimed(cli("iam user create n1 --machine")),
         cli("token workload --server $iam --ca $ca --cert n1/etc/pki/n1.crt --key n1/etc/pki/n1.key"),
         cli("iam user create ann --new-password-file secret"),
         cli("iam user passwd ann --new-password-file $password_file", login=True),

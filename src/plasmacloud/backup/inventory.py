@@ -6,14 +6,18 @@ from typing import NamedTuple
 
 import msgspec
 
+from plasmacloud.backup.catalog.index import status_entries
 from plasmacloud.backup.coverage import Coverage, sources_of
-from plasmacloud.backup.records import CONFIRMED_KEYS, EXCLUDED, LOST, REPORTS, Backup, read_report
+from plasmacloud.backup.records import CONFIRMED_KEYS, EXCLUDED, LOST, REPORTS, Backup, Report, read_report
+from plasmacloud.backup.reports import with_catalog
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.client import Client, ClientError, Txn, delete, mod_revision
 from plasmacloud.flaredb.records import TENANTS
 from plasmacloud.identity.records import DEFAULT_PROJECT, PROJECTS
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.recovery.store_link import metadata_store
+from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.records import IMAGE_SERVERS
 from plasmacloud.vmc.service.vms import read_inventory
 
@@ -57,9 +61,21 @@ async def drop_inherited_exclusions(client: Client, incarnations: Mapping[str, I
             await client.txn(Txn().when(mod_revision(stored.key) == stored.mod_revision).then(delete(stored.key)))
 
 
-async def read_sources(client: Client, tls: TlsFiles | None = None) -> dict[str, int]:
-    """Return the creation time of each VM, bucket and tenant, by a name such as ``vms/web1``."""
-    return sources_of(await read_inventory(client), await bucket_times(client, tls), await read_names(client, TENANTS))
+async def read_sources(
+    client: Client, tls: TlsFiles | None = None, inventory: Inventory | None = None
+) -> dict[str, int]:
+    """Return the creation time of each VM, bucket and tenant, by a name such as ``vms/web1``.
+
+    A caller that has just read the ``inventory`` passes it, because it is by far the largest part.
+    """
+    inventory = await read_inventory(client) if inventory is None else inventory
+    return sources_of(inventory, await bucket_times(client, tls), await read_names(client, TENANTS))
+
+
+async def read_reports(client: Client, inventory: Inventory) -> tuple[Report, ...]:
+    """Return the reports of the backup runs, completed from the catalogue. Undecodable ones are skipped."""
+    runs = (decode_or_none(kv, Report) for kv in await client.get(REPORTS, prefix=True))
+    return with_catalog([run for run in runs if run is not None], await status_entries(client), inventory)
 
 
 async def read_image_sources(client: Client) -> list[str]:

@@ -14,6 +14,8 @@ from plasmacloud.client import RangeResult, get
 from plasmacloud.console.server.live import LivePages
 from plasmacloud.identity.actor import Actor
 from plasmacloud.identity.decisions import Decision
+from plasmacloud.operations.api.backup_coverage_routes import BackupCoverageRoutes
+from plasmacloud.operations.api.examination import examine
 from plasmacloud.operations.health import assessor, snapshot_watcher
 from plasmacloud.operations.health.published import read_published
 from plasmacloud.operations.health.snapshot_watcher import follow
@@ -84,6 +86,32 @@ async def test_scrapes_and_requests_cost_the_same_at_any_size(monkeypatch, hosts
         cluster.edit(records.VMS + "vm0001", priority=1)
         assert await cluster.cost(get_vm()) == {"_decode": 1, "predict_failover": 1}
         assert (await cluster.cost(vms.launch(cluster, "ticker", "new", network="lan"))).get("keys", 0) < 5
+
+
+@in_virtual_time
+async def test_the_doctor_uses_the_published_assessment_and_decodes_the_cluster_once(monkeypatch):
+    cluster = Cluster(monkeypatch, 5)
+    cluster.erase(records.SERVERS + "default/r01")
+    unaided, once = await examine(cluster, None), await cluster.cost(read_cluster(cluster))
+    async with cluster.assessed():
+        assert await examine(cluster, None) == unaided
+        cost = await cluster.cost(examine(cluster, None))
+    assert (cost["_decode"], cost.get("predict_failover")) == (once["_decode"], None)
+    assert any("r01" in repr(each) for each in unaided)
+
+
+@in_virtual_time
+async def test_the_backup_status_decodes_the_cluster_once_and_in_a_server_not_at_all(monkeypatch):
+    cluster = Cluster(monkeypatch)
+
+    async def status():
+        coverage = await BackupCoverageRoutes.get_coverage.fn(None, cluster, mock.Mock(tls=None))
+        assert "vms/vm0119" in {each.source for each in coverage.sources}
+
+    assert (await cluster.cost(status()))["_decode"] == (await cluster.cost(read_cluster(cluster)))["_decode"]
+    async with share_mirror(cluster):
+        await status()
+        assert "_decode" not in await cluster.cost(status())
 
 
 @pytest.mark.parametrize("hosts", [2, 3])

@@ -88,6 +88,7 @@ async def cost_of(action, form, size, *functions):
         ("DescribeTags", where("resource-id", FIRST), 2),
         ("DescribeTags", where("resource-type", "instance") | {"MaxResults": "5"}, 5),
         ("DescribeSubnets", {"SubnetId.1": view.USER_SUBNET}, 1),
+        ("DescribeSubnets", {}, 1),
     ],
 )
 @in_virtual_time
@@ -96,6 +97,18 @@ async def test_a_request_for_some_resources_does_not_visit_the_others(action, fo
     (few, few_cost), (many, many_cost) = [await cost_of(action, form, size, *functions) for size in (6, 60)]
     assert len(next(iter(few.values()))) == len(next(iter(many.values()))) == items
     assert many_cost == few_cost
+
+
+@in_virtual_time
+async def test_listing_subnets_builds_one_instance_for_each_bridge():
+    client = VirtualClient()
+    for number in range(20):
+        add_instance(client, number)
+        client.edit(f"{VMS}v{number}", network="none", segment=f"bridge:br{number % 2}")
+    with counting(client, (view, "termination_of")) as counts:
+        subnets = (await describe(client, "DescribeSubnets", {}))["subnetSet"]
+    assert {it["subnetId"] for it in subnets} == {"subnet-bridge-br0", "subnet-bridge-br1", view.USER_SUBNET}
+    assert counts["termination_of"] == 2
 
 
 @in_virtual_time

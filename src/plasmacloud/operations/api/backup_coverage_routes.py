@@ -7,22 +7,29 @@ import msgspec
 from litestar import Controller, get, patch
 
 from plasmacloud.backup import gaps
-from plasmacloud.backup.inventory import read_image_sources, read_incarnations, read_sources
+from plasmacloud.backup.inventory import (
+    read_coverage,
+    read_image_sources,
+    read_incarnations,
+    read_reports,
+    read_sources,
+)
 from plasmacloud.backup.lost_disks import unmark_lost
 from plasmacloud.backup.records import EXCLUDED, EXCLUDED_SSE_C
 from plasmacloud.backup.source_states import SourceCoverage, judge_sources
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.problems import OUTCOME_UNKNOWN, STORE
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
+from plasmacloud.cluster.records import ALIVE, MachineStatus
 from plasmacloud.common.http_api.guard import needs
 from plasmacloud.common.http_api.problems import refusals
 from plasmacloud.control.silence import REMINDER, is_silent
 from plasmacloud.identity.request_notes import current_notes
-from plasmacloud.operations.health.snapshot_watcher import read_snapshot
 from plasmacloud.vmc.api.pool_access import PoolAccess
-from plasmacloud.vmc.service.tasks import read_tasks
-from plasmacloud.vmc.service.vms.reads import read_keys
+from plasmacloud.vmc.service.tasks import read_recorded_tasks
+from plasmacloud.vmc.service.vms.reads import read_inventory, read_keys
 
 
 class BackupCoverage(msgspec.Struct, frozen=True):
@@ -59,7 +66,7 @@ class BackupCoverageRoutes(Controller):
     async def get_coverage(self, client: Client, pools: PoolAccess) -> BackupCoverage:
         """Return each source with its newest verified backup, and the flaws of the setup."""
         warnings = [REMINDER] if await is_silent(client) else []
-        running = [f"{task.id} is running: {task.says}" for task in await read_tasks(client) if task.kind == "backup"]
+        running = [f"{it.id} is running: {it.says}" for it in await read_recorded_tasks(client) if it.kind == "backup"]
         coverage = await _read_coverage(client, pools.tls)
         return msgspec.structs.replace(coverage, warnings=warnings + coverage.warnings, running=running)
 
@@ -100,15 +107,15 @@ async def _read_sse_c_exclusions(client: Client, sources: Mapping[str, int]) -> 
 
 
 async def _read_coverage(client: Client, tls: TlsFiles | None) -> BackupCoverage:
-    snapshot = await read_snapshot(client)
-    setup = gaps.Setup.of(await read_keys(client, *gaps.PREFIXES), snapshot.statuses)
-    machines = [f"machines/{name}" for name in gaps.backup_machines(snapshot.statuses)]
-    sources = dict.fromkeys(["", *machines, *await read_image_sources(client)], 0) | await read_sources(client, tls)
-    without_sse_c = await _read_sse_c_exclusions(client, sources)
-    rows = judge_sources(
-        sources, snapshot.backups, snapshot.inventory, snapshot.coverage, setup, time.time_ns(), without_sse_c
-    )
-    uncovered = setup.without_job([each.source for each in rows], snapshot.inventory, snapshot.coverage.excluded)
+    inventory, coverage = await read_inventory(client), await read_coverage(client)
+    statuses = [it for kv in await client.get(ALIVE, prefix=True) if (it := decode_or_none(kv, MachineStatus))]
+    setup = gaps.Setup.of(await read_keys(client, *gaps.PREFIXES), statuses)
+    machines = [f"machines/{name}" for name in gaps.backup_machines(statuses)]
+    sources = dict.fromkeys(["", *machines, *await read_image_sources(client)], 0)
+    sources |= await read_sources(client, tls, inventory)
+    reports, without_sse_c = await read_reports(client, inventory), await _read_sse_c_exclusions(client, sources)
+    rows = judge_sources(sources, reports, inventory, coverage, setup, time.time_ns(), without_sse_c)
+    uncovered = setup.without_job([each.source for each in rows], inventory, coverage.excluded)
     warnings = ["no machine runs backups"] if not setup.destinations and not setup.machines else []
     warnings += [f"{uncovered}; run: {uncovered.command}"] if uncovered else []
     return BackupCoverage(

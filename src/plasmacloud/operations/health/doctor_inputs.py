@@ -6,10 +6,8 @@ from typing import TYPE_CHECKING, TypeVar
 import msgspec
 
 from plasmacloud.backup import gaps
-from plasmacloud.backup.catalog.index import status_entries
-from plasmacloud.backup.inventory import read_coverage, read_image_sources, read_sources
-from plasmacloud.backup.records import ACCESS, REPORTS, MachineAccess, Report
-from plasmacloud.backup.reports import with_catalog
+from plasmacloud.backup.inventory import read_coverage, read_image_sources, read_reports, read_sources
+from plasmacloud.backup.records import ACCESS, MachineAccess
 from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import Client, ClientError
 from plasmacloud.cluster import records as cluster_records
@@ -49,11 +47,11 @@ async def gather_inputs(client: Client, tls: "TlsFiles | None") -> DoctorInputs:
         level_obstacle=level.obstacle if can_report and (level.held or level.lagging) else "",
         space=await _space(client),
         pools=await _read(client, SERVERS, DiskServer),
-        backups=with_catalog(await _read(client, REPORTS, Report), await status_entries(client), inventory),
+        backups=await read_reports(client, inventory),
         backup_setup=gaps.Setup.of(await read_keys(client, *gaps.PREFIXES), machines),
         image_sources=tuple(await read_image_sources(client)),
         backup_access=await _read(client, ACCESS, MachineAccess),
-        sources=await read_sources(client, tls),
+        sources=await read_sources(client, tls, inventory),
         coverage=await read_coverage(client),
         shut_down=bool((await client.get(cluster_records.SHUTDOWN)).kvs),
         hosts_without_kvm=tuple(name for name, it in inventory.hosts.items() if it.record and it.record.kvm_unusable),

@@ -102,8 +102,7 @@ def _subnet(call: Call, name: str) -> Document:
     cidr, tags = str(USER_NETWORK) if name == USER_SUBNET else None, view.record(name).tags
     if name in view.subnets:
         network = view.network.topology.network[full_name]
-        used = sum(member.network == full_name for member in view.network.members.values())
-        cidr, free = network.subnet, network.addresses.num_addresses - _RESERVED - used
+        cidr, free = network.subnet, network.addresses.num_addresses - _RESERVED - view.member_counts[full_name]
     elif bridge_of(full_name):  # The addresses on a bridge are not managed here.
         tags = {"Name": f"{full_name}/{vlan}" if vlan else full_name}
     elif name != USER_SUBNET:
@@ -129,7 +128,7 @@ async def describe_subnets(call: Call, asked: DescribeSubnets) -> Document:
     view = call.view
     built_in = {USER_SUBNET} & {view.default_subnet, *asked.subnet_id}
     are_known = asked.subnet_id and all(it in view.subnets or it == USER_SUBNET for it in asked.subnet_id)
-    bridges = [] if are_known else [view.subnet_of(instance.spec) for instance in view.instances.values()]
+    bridges = [] if are_known else [*view.bridge_subnets()]
     bridges += asked.subnet_id if call.project == DEFAULT_PROJECT else ()  # That project may use any VLAN.
     names = (*built_in, *filter(parse_bridge_subnet, bridges), *view.outside_subnets, *view.subnets)
     documents = LazyMapping(set(names), lambda name: _subnet(call, name))

@@ -142,6 +142,12 @@ async def read_tasks(client: "Client", actor: Actor = UNRESTRICTED) -> list[Task
     inventory, replicas, _ = await read_cluster(client)
     derived = find_tasks(inventory, replicas)
     tasks = {task.id: task for task in derived if sees_task(actor, task)}
+    return [*tasks.values(), *await read_recorded_tasks(client, actor)]
+
+
+async def read_recorded_tasks(client: "Client", actor: Actor = UNRESTRICTED) -> list[Task]:
+    """Read those running tasks that do not follow from the cluster's records, such as backups. Raises `ClientError`."""
+    tasks: dict[str, Task] = {}
     with contextlib.suppress(RequestRefused):  # A user of the store may have no access to the history.
         for each in await read_running(client, actor):
             if each.kind not in DERIVED_KINDS:
