@@ -55,14 +55,12 @@ async def image_servers(
 ) -> dict[str, list[ImageEndpoint]]:
     """Return the image endpoints by pool, using the client certificates in ``tls``. Raises `ImageRefused` if none."""
     found: dict[str, list[ImageEndpoint]] = {}
+    context: ssl.SSLContext | None = None
     for kv in await client.get(IMAGE_SERVERS + (f"{pool}/" if pool else ""), prefix=True):
         server = decode_record(kv.value, ImageServer)
-        place = ImageEndpoint(
-            server.address,
-            _context(tls, server.address) if server.tls else None,
-            server.server,
-            server.shared,
-        )
+        if server.tls and context is None:  # Loading the certificates costs more than a request.
+            context = _context(tls, server.address)
+        place = ImageEndpoint(server.address, context if server.tls else None, server.server, server.shared)
         found.setdefault(server.pool, []).append(place)
     if not found:
         raise ImageRefused(
