@@ -9,6 +9,7 @@ import asyncio
 import compileall
 import os
 import shutil
+import signal
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -59,6 +60,7 @@ def main() -> None:
         print(warning)
     compile_nodes()
     _cache_bytecode()
+    signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))  # Roles outlive their supervisors.
     directory, results = given.directory and given.directory.absolute(), []
     for _ in range(given.rounds):
         results += asyncio.run(run_areas(areas, given.scale or (1, 10), directory, verbose=given.verbose))
