@@ -4,7 +4,7 @@ import errno
 import hashlib
 import os
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from plasmacloud.base.files.sparse_files import punch_hole
 
@@ -22,7 +22,6 @@ to a folio visits all of its blocks."""
 _ZEROS: Final = bytes(CHUNK_BYTES * RUN_CHUNKS)
 
 Buffer = bytes | bytearray | memoryview
-Sliceable = TypeVar("Sliceable", bytes, memoryview)
 Range = tuple[int, int]
 """An offset and a length in bytes."""
 
@@ -85,7 +84,7 @@ def digest(data: Buffer) -> bytes:
     return b"" if is_zero(data) else hashlib.sha256(data).digest()
 
 
-def split_chunks(data: Sliceable) -> list[Sliceable]:
+def split_chunks(data: memoryview) -> list[memoryview]:
     return [data[start : start + CHUNK_BYTES] for start in range(0, len(data), CHUNK_BYTES)]
 
 
