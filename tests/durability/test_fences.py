@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import errno
+import os
 import threading
 from unittest.mock import AsyncMock, Mock, patch
 
@@ -284,5 +285,16 @@ def test_a_rollback_writes_nothing_after_its_primary_has_stepped_down(run, tmp_p
             await primary.do(StepDown(FIRST))
             stepped_down.set()
         assert (writers[0].closed, primary.disk.replica_state().restored) == (True, "")
+
+    run(test)
+
+
+def test_metadata_that_a_killed_server_did_not_sync_is_synced_before_it_is_used(run):
+    async def test(guest, primary, secondary):
+        files, synced = primary.pool.files, []
+        with patch("os.fdatasync", lambda descriptor: synced.append(os.fstat(descriptor).st_ino)):
+            files.read_metadata()
+            files.recover_disk(DISK, "web", "01234567")
+        assert synced.count(primary.path.with_suffix(".json").stat().st_ino) == 2
 
     run(test)

@@ -243,7 +243,7 @@ class PoolDirectory:
         metadata = {}
         for path in self._disks.glob("*.json"):
             try:
-                metadata[path.stem] = msgspec.json.decode(path.read_bytes(), type=DiskMetadata)
+                metadata[path.stem] = _load_metadata(path)
             except (OSError, ValueError, msgspec.MsgspecError) as error:
                 if record := self._note_unreadable(path.stem, error):
                     vm = record.original_name or record.vm
@@ -262,7 +262,7 @@ class PoolDirectory:
             if file.suffix == ".new":
                 file.unlink()
         try:
-            metadata = msgspec.json.decode(self.path(disk).with_suffix(".json").read_bytes(), type=DiskMetadata)
+            metadata = _load_metadata(self.path(disk).with_suffix(".json"))
         except FileNotFoundError:
             metadata = DiskMetadata(vm=vm, uuid=uuid)
         except (OSError, ValueError, msgspec.MsgspecError) as error:
@@ -356,3 +356,11 @@ class PoolDirectory:
     def sync(self) -> None:
         """Sync the directory, so that new file names are durable."""
         sync_directory(self._disks)
+
+
+def _load_metadata(path: Path) -> DiskMetadata:
+    """Read a disk's metadata and make it durable, because its writer may have been killed before the sync."""
+    with path.open("rb") as file:
+        with contextlib.suppress(OSError):  # A drive that cannot write must still serve its disks.
+            os.fdatasync(file.fileno())
+        return msgspec.json.decode(file.read(), type=DiskMetadata)
