@@ -97,7 +97,9 @@ async def _reboot_switch(cloud: "HostCloud", rng: random.Random, _delay_s: int) 
 
     A late port may first forward for a moment, and be blocked again while the switches agree on a topology.
     """
-    lasts_s, connected = rng.choice((8, 30, 120)), {cloud.store_machine}
+    lease_s = (await failover.read_settings(StoreClient(cloud.store))).lease_s
+    # The hosts do not notice an outage that their leases outlast, so a late port would be the fault of a single host.
+    lasts_s, connected = max(rng.choice((8, 30, 120)), lease_s + 3), {cloud.store_machine}
     ports = [(rng.choice(_LATE_PORTS_S), number) for number in range(len(cloud.hosts))]
     brief = [number for late_s, number in ports if late_s > _BRIEF_S and rng.random() < 0.7]
     toggles = sorted([*ports, *((at_s, it) for it in brief for at_s in (0.0, rng.uniform(1, _BRIEF_S)))])
