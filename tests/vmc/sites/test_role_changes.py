@@ -37,6 +37,7 @@ from plasmacloud.sim.cloud.store import STORE_ID
 from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.model.records import ALIVE, VMS, Volume
 from plasmacloud.vmc.model.site_roles import JOURNAL, Role, SiteLink
+from plasmacloud.vmc.model.site_specs import with_link
 from plasmacloud.vmc.model.vm_definitions import VmDefinition
 from plasmacloud.vmc.sites import coordinator, operations, rehearsal, standbys
 from plasmacloud.vmc.sites.follower import Site, follow
@@ -246,7 +247,7 @@ async def test_a_standby_takes_over_no_start_deletion_or_rollback_of_its_source(
     ("role", "force", "rollback"), [(Role.DRAINING, False, "5:s"), (Role.FENCED, True, "5:s"), (Role.STANDBY, True, "")]
 )
 def test_a_guest_shuts_down_for_a_switchover_and_is_powered_off_for_any_other_role(role, force, rollback):
-    spec = standbys.with_link(replace(SPEC, site=PRIMARY, running=True, rollback="5:s"), replace(PRIMARY, role=role))
+    spec = with_link(replace(SPEC, site=PRIMARY, running=True, rollback="5:s"), replace(PRIMARY, role=role))
     assert (spec.running, spec.force, spec.rollback) == (False, force, rollback)
 
 

@@ -18,6 +18,7 @@ from plasmacloud.vmc.model.network_names import ip_address, network_of, nics_of,
 from plasmacloud.vmc.model.records import Owner, Phase, VmSpec, Volume
 from plasmacloud.vmc.model.replica_status import ReplicaStatus
 from plasmacloud.vmc.model.site_roles import TOMBSTONES, Role, SiteLink, after_report, with_survivors
+from plasmacloud.vmc.model.site_specs import with_forgotten_link
 from plasmacloud.vmc.model.start_order import in_start_order
 from plasmacloud.vmc.model.storage_records import DiskServer
 from plasmacloud.vmc.service.visibility import _visible_value
@@ -282,3 +283,17 @@ def test_a_protected_vm_is_not_demoted(monkeypatch):
     monkeypatch.setattr(operations, "read_view", AsyncMock(return_value=view))
     with pytest.raises(VmError, match="db has deletion protection"):
         asyncio.run(operations.demote(None, records.SiteSelection(vms=("db",)), dry_run=True))
+
+
+@pytest.mark.parametrize(("saved", "role", "running"), [(PRIMARY, Role.PRIMARY, True), (STANDBY, Role.FENCED, False)])
+def test_a_store_from_before_the_replication_gets_the_link_back_and_cannot_start_the_vm(saved, role, running):
+    spec = with_forgotten_link(replace(SPEC, site=None, running=True), saved, store_id=2)
+    assert (spec.site.role, spec.site.promotions, spec.running) == (role, saved.promotions, running)
+    assert not may_start(spec, Owner(uuid=SPEC.uuid, host="h1", generation=2, phase=Phase.FENCING), 2)
+    assert with_forgotten_link(spec, saved, store_id=2) is spec
+
+
+def test_a_link_that_the_same_store_has_removed_or_ended_stays_so():
+    removed, ended = replace(SPEC, site=None), SPEC.with_site_link(replace(PRIMARY, role=Role.DETACHED))
+    assert with_forgotten_link(removed, PRIMARY, store_id=1) is removed
+    assert with_forgotten_link(ended, PRIMARY, store_id=2) is ended

@@ -56,7 +56,7 @@ def forget_checksums(*volumes):
 
 def write_old_digests(path, identity, period=0, size_bytes=SIZE):
     """Describe `DATA` in the ``.sums`` file of release 0.5.0."""
-    digests = dict(enumerate(map(digest, split_chunks(DATA.ljust(min(size_bytes, 1 << 20), b"\0")))))
+    digests = dict(enumerate(map(digest, split_chunks(memoryview(DATA.ljust(min(size_bytes, 1 << 20), b"\0"))))))
     write_record(
         SharedFile(path.with_suffix(".sums"), create=True), 0, 40 << 10, [identity, 0, size_bytes, digests, period]
     )

@@ -11,6 +11,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.waiting import wait_until
 from plasmacloud.vmc.model.records import DEFAULT_STOP_TIMEOUT_S, VmSpec
 from plasmacloud.vmc.model.site_roles import Event, Role, after
+from plasmacloud.vmc.model.site_specs import with_link
 from plasmacloud.vmc.model.start_order import in_start_order
 from plasmacloud.vmc.sites import standbys
 from plasmacloud.vmc.sites.follower import Site
@@ -92,4 +93,4 @@ def _as_primary(spec: VmSpec) -> VmSpec:
     """The guest gets a new VM generation ID, because it may have gone back in time."""
     assert spec.site is not None
     link = after(spec.site, Event.SEALED, has_run=True, saves_unsent=False, comparison="")
-    return replace(standbys.with_link(spec, link), last_rollback=f"0:{link.promotions[-1]}")
+    return replace(with_link(spec, link), last_rollback=f"0:{link.promotions[-1]}")

@@ -32,6 +32,7 @@ from plasmacloud.vmc.model.lifecycle import has_powered_off
 from plasmacloud.vmc.model.network_names import network_of, stored
 from plasmacloud.vmc.model.records import COPIES, NO_IMAGE, OWNERS, SEEDS, VMS, Owner, VmSpec, Volume, encode_record
 from plasmacloud.vmc.model.site_roles import JOURNAL, NicNetworks, Role, SiteLink
+from plasmacloud.vmc.model.site_specs import with_link
 from plasmacloud.vmc.model.snapshots import rollback_number
 from plasmacloud.vmc.model.storage_records import ROOT, Copies
 from plasmacloud.vmc.model.store_identity import (
@@ -120,20 +121,6 @@ async def delete_copy(client: Client, copy: VmSpec) -> None:
     """Delete the copy of a rehearsal, but never another VM that has taken its name."""
     with contextlib.suppress(RoleChanged):
         await update(client, copy, lambda spec: replace(spec, running=False, force=True, deleted=True))
-
-
-def with_link(spec: VmSpec, link: SiteLink) -> VmSpec:
-    """Return the spec with another link. This also stops a VM that loses its role, and starts one that gains it."""
-    was_writable, is_writable = (each is None or each.is_writable for each in (spec.site, link))
-    spec = spec.with_site_link(link)
-    if was_writable and is_writable:
-        return spec
-    if is_writable:
-        return replace(spec, running=link.resume, force=False, paused=False, starts=spec.starts + 1)
-    spec = replace(spec, power_off_late=False) if spec.running else spec
-    link = replace(link, resume=spec.running or link.resume) if was_writable else link
-    rollback = "" if link.role is Role.STANDBY else spec.rollback
-    return replace(spec, site=link, running=False, force=link.role is not Role.DRAINING, rollback=rollback)
 
 
 async def create(client: Client, source: VmSpec, sizes: Mapping[str, int], settings: SiteSettings) -> VmSpec:

@@ -4,6 +4,7 @@ from msgspec.structs import replace
 
 from plasmacloud.vmc.model.records import Phase
 from plasmacloud.vmc.model.site_roles import AWAITS_PEER
+from plasmacloud.vmc.model.site_specs import with_forgotten_link
 from plasmacloud.vmc.model.storage_records import ROOT, Copies, Export
 from plasmacloud.vmc.storage.builtin.decisions.phases import Health, Role, Situation
 from plasmacloud.vmc.storage.builtin.decisions.recovery_steps import lowest_generation
@@ -33,6 +34,7 @@ from plasmacloud.vmc.storage.builtin.decisions.volume_steps import (
 )
 from plasmacloud.vmc.storage.shared.disks import membership, steps
 from plasmacloud.vmc.storage.shared.disks.steps import Close, Note, Remove
+from plasmacloud.vmc.storage.shared.disks.volume_changes import AmendSpec
 
 
 def serve(now: Situation) -> Step | None:
@@ -196,6 +198,8 @@ def _admit_guest(now: Situation, opening: Step | None, move: Commit | None) -> S
     if replica.mirrors_in(MirrorState.CONNECTING).intersection(copies.synced):
         return None
     live = spec if (spec := now.vm.current_spec) is not None and not spec.deleted else None
+    if live is not None and (linked := with_forgotten_link(live, replica.site, server.store_id)) is not live:
+        return AmendSpec(linked)
     spec, has_run = with_journal(live, copies, replica, server.store_id), _guest_has_run(now)
     if volume_step := next_volume_step(spec, copies, replica, guest_has_run=has_run):
         return volume_step

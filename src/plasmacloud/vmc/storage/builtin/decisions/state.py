@@ -8,6 +8,7 @@ import msgspec
 
 from plasmacloud.vmc.model.disk_history import History
 from plasmacloud.vmc.model.invariants import Violation
+from plasmacloud.vmc.model.site_roles import SiteLink
 from plasmacloud.vmc.model.storage_records import DEFAULT_REPLICAS, Copies
 from plasmacloud.vmc.storage.shared.disks import steps
 from plasmacloud.vmc.storage.shared.disks.volume_changes import AmendSpec, Grow, MakeVolume, RemoveVolume, Restore
@@ -93,6 +94,8 @@ class ReplicaState(msgspec.Struct, frozen=True, kw_only=True):
     """The history of the local data. It is empty until the replica has been in sync under 0.4.0 or later."""
     record: Copies | None = None
     """The record from which ``history`` was saved, which describes the local volumes."""
+    site: SiteLink | None = None
+    """The VM's role between two sites, from the definition that the replica has saved."""
     ahead: bool = False
     """Whether only this replica has an isolated guest's acknowledged writes. `Share` and a resync clear it."""
     verified_by: frozenset[str] | None = None

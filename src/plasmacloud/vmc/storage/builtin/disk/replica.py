@@ -92,7 +92,7 @@ class Replica:
 
     def state(self) -> ReplicaState:
         """Return the state on which `steps.next_step` decides, without the fields that `VolumeTasks` adds."""
-        metadata, now = self.files.metadata, time.monotonic()
+        metadata, definition, now = self.files.metadata, self.files.definition, time.monotonic()
         mirrors, failures, arrivals = self.mirrors.copy(), self._failures.copy(), self.arrivals  # Any thread may ask.
         if any(volume.checksums.has_failed_sync for volume in self.files.group.volumes.values()):
             metadata = replace(metadata, crcs="lost")
@@ -115,6 +115,7 @@ class Replica:
             pausing=now < self._retry_at,
             history=self.files.history,
             record=self.files.record,
+            site=None if definition is None else definition.spec.site,
             ahead=metadata.ahead,
             verified_by=self._verified_by if self.files.is_unverified else None,
         )

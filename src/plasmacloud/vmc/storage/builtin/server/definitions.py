@@ -12,7 +12,9 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.client import Client, ClientError, KeyValue
 from plasmacloud.vmc.model.records import COPIES, VmSpec
+from plasmacloud.vmc.model.site_specs import with_forgotten_link
 from plasmacloud.vmc.model.storage_records import Copies
+from plasmacloud.vmc.model.store_identity import read_store_id
 from plasmacloud.vmc.model.trash import is_trashed
 from plasmacloud.vmc.model.vm_definitions import ORPHANS, Orphan
 from plasmacloud.vmc.storage.builtin.decisions.recovery_steps import is_another_disk
@@ -67,6 +69,8 @@ class Definitions:
         if copies is not None and is_another_disk(copies, disk.replica_state()):
             return  # The replica needs its own definition to be adopted.
         saved = disk.file_status().definition
+        if saved is not None and saved.spec.site is not None and spec.site_link is None:
+            spec = with_forgotten_link(spec, saved.spec.site, await read_store_id(self._client))
         if (definition := await self._reader.read(spec, saved)) != saved:
             await disk.run(Disk.use_files, DiskFiles.save_definition, definition)
 

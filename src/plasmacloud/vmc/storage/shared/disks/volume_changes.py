@@ -12,7 +12,7 @@ from plasmacloud.vmc.model.storage_records import ROOT
 
 
 class AmendSpec(msgspec.Struct, frozen=True):
-    """Write the VM's spec, with the volumes of `Copies.recovered`, if it is unchanged since it was read."""
+    """Write the VM's spec, with what its disk knows better, if it is unchanged since it was read."""
 
     spec: VmSpec
 
