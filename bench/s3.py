@@ -1,9 +1,12 @@
-"""LightningStor beside SeaweedFS, three synced copies each: CPU time for requests, listings and healing.
+"""LightningStor beside SeaweedFS, three copies each: CPU time for requests, listings and healing.
 
 SeaweedFS is run if `weed` is on the PATH. Its metadata are in one filer, ours in three members of ChainFire, whose time
 counts. Bodies are random, have a Content-MD5, and are compared when they are read. They are put twice: signed, and
 unsigned as SDKs do over TLS. SeaweedFS 4.48 does not compare a body with the SHA-256 that was signed, so only for the
-second do both have the same work.
+second do both hash the same amount.
+
+LightningStor syncs a PUT before it answers. SeaweedFS is configured with ``-fsync``, but ``strace`` shows no sync of
+its data or metadata during PUTs of 4 kB.
 """
 
 import argparse
@@ -77,7 +80,7 @@ def seaweedfs(servers: Servers) -> None:
         if "fsync" in done.stdout and "error" not in done.stderr:
             return
         time.sleep(1)
-    raise BenchError(f"SeaweedFS does not sync: {done.stderr}")
+    raise BenchError(f"SeaweedFS did not accept its configuration: {done.stderr}")
 
 
 class Measured:
