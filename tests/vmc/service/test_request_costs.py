@@ -1,6 +1,7 @@
 """A request for one VM runs the same number of Python lines beside few and many others, and kept sums stay exact."""
 
 import contextlib
+import itertools
 import random
 import sys
 
@@ -24,6 +25,7 @@ from plasmacloud.vmc.model.host_health import HEARTBEAT_SOURCE
 from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.model.records import HostLease, HostRecord, Owner, Phase, VmSpec
 from plasmacloud.vmc.model.storage_records import Copies, DiskServer, PoolRecord
+from plasmacloud.vmc.model.trash import trash_name
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.protection import read_protections
 from plasmacloud.vmc.service.tallies import tallies_of
@@ -152,6 +154,17 @@ def change_something(client, rng):
         client.write(key, rng.choice([b"{", *[record] * 19]))
 
 
+def rename_something(client, rng):
+    """Rename a VM, or move it to another project or the trash. It keeps its disk."""
+    names = "first", "second", "second@team", trash_name("second", "1")
+    for prefix, name in itertools.product((records.VMS, records.OWNERS), names):
+        client.erase(prefix + name)
+    name = rng.choice(names)
+    spec, owner, copies = records_of(99, rng.choice(HOSTS), name).values()
+    spec, copies = replace(spec, original_name="first"), replace(copies, original_name="first")
+    write_all(client, {records.VMS + name: spec, records.OWNERS + name: owner, records.COPIES + spec.disk: copies})
+
+
 @pytest.mark.parametrize("seed", range(3))
 @in_virtual_time
 async def test_kept_sums_equal_fresh_ones_also_for_a_request_that_has_read_earlier(seed):
@@ -160,7 +173,7 @@ async def test_kept_sums_equal_fresh_ones_also_for_a_request_that_has_read_earli
     async with share_mirror(client):
         for _ in range(120):
             for _ in range(rng.randint(1, 3)):
-                change_something(client, rng)
+                (rename_something if rng.random() < 0.15 else change_something)(client, rng)
             history.append((await read_cluster(client, raw=True), await read_address_space(client)))
             for (inventory, replicas, view), state in (history[-1], rng.choice(history[-5:])):
                 fresh = InventoryReader().read(dict(view.items()))
