@@ -139,7 +139,8 @@ async def _execute(system: System, argv: Sequence[str], exits: Sequence[int], mo
         timeout=_COMMAND_S,
     )
     output = (done.stdout + done.stderr).decode(errors="replace")
-    if done.returncode not in exits:
+    has_crashed = done.returncode and b"Traceback (most recent call last)" in done.stderr  # Python exits with 1, too.
+    if done.returncode not in exits or has_crashed:
         raise BenchError(f"exit status {done.returncode}: {output[-400:]}")
     return output
 

@@ -22,20 +22,20 @@ _REASONS: Final = {
     "it needs PostgreSQL; `./dev bench election` times the servers and their failover": "election serve, ha",
     "it lasts as long as its seeds; `./dev bench sim` times the simulator": "sim",
     "`./dev bench linearizability` times the checker": "lab check-history",
-    # Run by a lab scenario
+    # Not timed. The named scenarios create these situations, but do not run every one of these commands.
     "it needs a second cluster; see `./dev bench sites` and the scenario vm-site-round-trip": "site",
     "it needs a second site, as in the scenario site-loss": (
         "s3 bucket replicate, s3 bucket compare, s3 bucket promote, s3 bucket demote, s3 bucket switchover,"
         " flaredb tenant replicate, flaredb tenant compare, flaredb tenant promote, flaredb tenant switchover"
     ),
     "it needs a restored cluster, as in the scenario disaster-recovery": (
-        "backup restore-all, backup resume, iam review, pool end-roll-call"
+        "backup restore-all, backup resume, iam review"
     ),
     "it installs or removes a machine, as in the scenario cluster-scale": "cluster init, cluster join, cluster leave",
     "it needs two releases, as in the scenario cluster-upgrade": "cluster upgrade, cluster upgrade-machine",
     "it stops or starts every server, as in the scenario cluster-shutdown": "cluster shutdown, cluster start",
     "it needs machines with their own interfaces, as in the scenario cluster-links": "cluster set-address",
-    "it changes the store's members; the scenario membership-churn times such changes": (
+    "it changes the store's members; the scenario membership-churn makes such changes": (
         "chainfire member, cluster store add, cluster store remove"
     ),
     "it needs a store that has lost its quorum, as in the scenario quorum-recover": "chainfire recover",
@@ -43,10 +43,11 @@ _REASONS: Final = {
     "it needs OVN in network namespaces, as in the prismnet scenarios": (
         "network serve, network status, network trace, network rebuild, network remove-host"
     ),
-    # Not timed anywhere
+    # Not timed, for other reasons
     "it applies only after a host, a drive or a replica has been lost": (
-        "host confirm-dead, host remove, drive replaced, pool promote, pool cancel-rollback, flaredb salvage"
+        "host confirm-dead, drive replaced, pool promote, pool end-roll-call, pool cancel-rollback, flaredb salvage"
     ),
+    "it needs a host that has stopped and has no VMs": "host remove",
     "it needs a fourth server to take the data of one of the three": "s3 remove, flaredb drain",
     "it needs a Ceph cluster": "pool add, pool remove",
     "it needs an OpenID provider": "iam provider set, iam provider delete, iam user link",

@@ -3,15 +3,18 @@
 import asyncio
 import re
 import shlex
+import sys
 
 import click
 import pytest
+from bench.features import cases
 from bench.features.areas import AREAS
 from bench.features.cases import CLI, WRITES, Area, Case, Reference
 from bench.features.excuses import EXCUSES
 from bench.features.report import Failure, Row, lost_rows, medians
 from bench.features.run import run_area
 from bench.features.system import Cost, System
+from bench.harness import BenchError
 from tools.manual.commands import subcommands
 
 from plasmacloud.cli.main import cli
@@ -66,11 +69,22 @@ def test_a_failed_case_is_reported_and_later_requests_get_the_values_of_their_nu
     async def results():
         return [each async for each in run_area(area, System(tmp_path, None), 10)]
 
-    cases = echo("create v$i", expect=r"(?P<vm>v\d)"), echo("empty", expect="full"), echo("delete $vm")
-    area = Area(None, 2, "VMs", cases, {"HTTP": Reference("floor", echo("floor", 0))})
+    steps = echo("create v$i", expect=r"(?P<vm>v\d)"), echo("empty", expect="full"), echo("delete $vm")
+    area = Area(None, 2, "VMs", steps, {"HTTP": Reference("floor", echo("floor", 0))})
     assert [(type(it), it.size) for it in asyncio.run(results())] == [(it, "20 VMs") for it in (Row, Failure, Row)]
     assert re.findall(r"delete (\w+)", " ".join(sent)) == ["v0", "v1", "v2", "v3"]
     assert sent.count("floor") == 1
+
+
+def test_a_negative_answer_is_timed_but_a_crash_with_the_same_exit_status_is_not(tmp_path, monkeypatch):
+    def run(program):
+        case = cases.cli(f"-I -S -c {shlex.quote(program)}", exits=(0, 1))
+        return asyncio.run(case.action(System(tmp_path, None)))
+
+    monkeypatch.setattr(cases, "PLASMA", sys.executable)
+    assert run("raise SystemExit('unhealthy')") == "unhealthy\n"
+    with pytest.raises(BenchError, match="ZeroDivisionError"):
+        run("1 / 0")
 
 
 def row(feature, size, cpu_ms, wall_ms=1, is_peer=True):

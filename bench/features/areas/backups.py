@@ -10,11 +10,12 @@ _RESTIC: Final = "restic --no-cache -r restic -p backup.key"
 _KEY: Final = "--key-file backup.key"
 
 
-def _restic(*commands: str) -> Reference:
-    return Reference("restic", shell("; ".join(f"{_RESTIC} {each}" for each in commands) + "; sync -f ."), "restic")
+def _restic(*commands: str, then: str = "true") -> Reference:
+    return Reference("restic", shell("; ".join([*(f"{_RESTIC} {each}" for each in commands), then])), "restic")
 
 
-_RESTORE: Final = _restic("restore latest --target restored")
+_RESTORE: Final = _restic("restore latest --target restored", then="sync restored/disk.raw")
+"""restic syncs its repository by itself, but not the files that it restores."""
 
 AREA: Final = Area(
     installed_cluster,
