@@ -78,6 +78,8 @@ def test_lost_when_postgresql_stops_and_healthy_when_it_returns(tmp_path: Path) 
             await server.start()
             await wait_for_health(watch, Health.HEALTHY)
             await wait_until_async(lambda: not watch.unwritten)
+            watch._unwritten.append(watch.transitions[-1])  # as if the acknowledgement of its commit had been lost
+            await wait_until_async(lambda: not watch.unwritten)
         rows = await server.fetch("SELECT from_health, to_health, reason FROM quorum_transitions ORDER BY id")
         assert [row[:2] for row in rows] == [("lost", "healthy"), *[("healthy", "lost"), ("lost", "healthy")] * 3]
 

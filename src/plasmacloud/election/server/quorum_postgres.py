@@ -57,8 +57,10 @@ that replay nothing. A commit may nevertheless wait for them.
 _HOW_MANY = re.compile(r"\s*(?:FIRST\s+|ANY\s+)?(\d+)\s*\(", re.IGNORECASE)
 _END_SQL = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE pid = $1 AND backend_start = $2"
 _RECORD_SQL = """
-INSERT INTO quorum_transitions (at, election, node_id, from_health, to_health, reason) VALUES ($1, $2, $3, $4, $5, $6)
+INSERT INTO quorum_transitions (at, election, node_id, from_health, to_health, reason) SELECT $1, $2, $3, $4, $5, $6
+WHERE NOT EXISTS (SELECT FROM quorum_transitions WHERE at = $1 AND election = $2 AND node_id = $3 AND to_health = $5)
 """
+"""SQL that stores a transition once, although it is repeated if the commit's acknowledgement is lost."""
 _READ_ONLY = "the server is read-only: default_transaction_read_only is on"
 _SESSION_ENDED = ("57P01", "57P02", "57P05", "08000", "08003", "08006")
 
