@@ -44,7 +44,7 @@ from plasmacloud.vmc.model.storage_records import DiskServer
 from plasmacloud.vmc.model.trash import KEEP_NS, TRASH, Kept, choose_evictions
 from plasmacloud.vmc.service import trash, vm_devices, vms
 from plasmacloud.vmc.service.ceph_pools import remove_pool
-from plasmacloud.vmc.service.snapshots.operations import list_snapshots
+from plasmacloud.vmc.service.snapshots.operations import MAX_SNAPSHOTS, list_snapshots
 from plasmacloud.vmc.service.snapshots.rollback import request_rollback
 from plasmacloud.vmc.service.snapshots.undo import trash_snapshot
 from plasmacloud.vmc.service.vms.errors import CannotUndo
@@ -255,6 +255,15 @@ async def test_a_deleted_snapshot_is_kept_for_a_day_from_its_deletion():
         for now_s in (0, OVERDUE_S):
             await expiry.step(await read_prefixes(cloud, SNAPSHOTS), [], at_ns, now_s)
         assert cloud.read(SNAPSHOT.key, Snapshot).deleted == is_deleted
+
+
+@in_virtual_time
+async def test_a_vm_keeps_only_its_latest_deleted_snapshots_and_the_state_before_a_rollback():
+    times = range(MAX_SNAPSHOTS, -1, -1)  # The last was never deleted.
+    earlier = [replace(SNAPSHOT, id=f"1{at:015}", name=f"undo~{at}", trashed_ns=at) for at in times]
+    cloud = VirtualCloud(take_snapshot, *(write(it.key, it) for it in earlier))
+    await trash_snapshot(cloud, "web", "nightly", "--purge")
+    assert [it.name for it in (SNAPSHOT, *earlier) if cloud.read(it.key, Snapshot).deleted] == ["undo~1"]
 
 
 @pytest.mark.parametrize("is_store_restored", [False, True])

@@ -14,7 +14,14 @@ from plasmacloud.vmc.model.live_restores import ARRIVALS, STILL_RESTORING
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.snapshots import Snapshot
 from plasmacloud.vmc.model.trash import expires, undo_snapshot_name
-from plasmacloud.vmc.service.snapshots.operations import discard_snapshot, ensure_snapshot, find_snapshot, read_spec
+from plasmacloud.vmc.service.snapshots.operations import (
+    MAX_SNAPSHOTS,
+    discard_snapshot,
+    ensure_snapshot,
+    find_snapshot,
+    read_snapshots,
+    read_spec,
+)
 from plasmacloud.vmc.service.vms.deletion import check_trash_space
 from plasmacloud.vmc.service.vms.errors import CannotUndo
 from plasmacloud.vmc.service.vms.live_inventory import read_cluster
@@ -42,7 +49,8 @@ async def check_undo(client: "Client", spec: VmSpec, option: str) -> None:
 async def trash_snapshot(client: "Client", vm: str, name: str, option: str) -> None:
     """Delete a snapshot by turning it into one that expires. Raises `VmError`; ``option`` deletes it permanently.
 
-    One that has no data, is temporary, or already belongs to the trash is deleted at once.
+    One that has no data, is temporary, or already belongs to the trash is deleted at once. No quota or limit counts
+    deleted snapshots, so a script that rotates them must not pile them up: a VM keeps the latest `MAX_SNAPSHOTS`.
     """
     spec, _ = await read_spec(client, vm)
     snapshot = await find_snapshot(client, spec, name, usable=False)
@@ -50,6 +58,9 @@ async def trash_snapshot(client: "Client", vm: str, name: str, option: str) -> N
         await discard_snapshot(client, snapshot.key)
         return
     check_trash_space((await read_cluster(client)).replicas, spec, option)
+    trashed = sorted((it for it in await read_snapshots(client, spec) if it.trashed_ns), key=lambda it: -it.trashed_ns)
+    for surplus in trashed[MAX_SNAPSHOTS - 1 :]:
+        await discard_snapshot(client, surplus.key)
     description = ": ".join(filter(None, (f"the deleted snapshot {name}", snapshot.description)))
     changes = {"name": undo_snapshot_name(), "description": description, "trashed_ns": time.time_ns()}
     await amend_snapshot(client, snapshot.key, lambda it: replace(it, **changes) if it.name == name else it)
