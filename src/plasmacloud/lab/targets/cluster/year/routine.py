@@ -7,7 +7,7 @@ from plasmacloud.base.tasks import run_all
 from plasmacloud.lab.targets.cluster.storm.healing import heal
 from plasmacloud.lab.targets.cluster.storm.inventory import IMAGE
 from plasmacloud.lab.targets.cluster.storm.operations.backups import define_job, restore, run_job
-from plasmacloud.lab.targets.cluster.storm.operations.copies import snapshot
+from plasmacloud.lab.targets.cluster.storm.operations.copies import renew_snapshot
 from plasmacloud.lab.targets.cluster.storm.operations.identities import create_project
 from plasmacloud.lab.targets.cluster.storm.operations.requests import change, send
 from plasmacloud.lab.targets.cluster.storm.operations.vms import create_vm, delete_vm
@@ -71,10 +71,13 @@ async def turn_over(year: Year) -> None:
 
 
 async def rotate_snapshots(year: Year) -> None:
-    """Replace the older of each important VM's two snapshots."""
+    """Replace the older of each important VM's two snapshots.
+
+    The months pass within a day, so the trash would keep every deleted snapshot, which would look like a leak.
+    """
     for vm in year.important:
         variant = _FIRST_SNAPSHOT if year.month % 2 else _SECOND_SNAPSHOT
-        await snapshot(year.storm, Step(year.month, "snapshot", vm, variant=variant))
+        await renew_snapshot(year.storm, Step(year.month, "snapshot", vm, variant=variant), purge=True)
 
 
 async def trim(year: Year) -> None:

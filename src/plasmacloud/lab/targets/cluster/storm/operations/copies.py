@@ -35,11 +35,15 @@ def _snapshot_name(step: Step) -> str:
 
 @operation("POST /v1/vms/{name}/snapshots", "DELETE /v1/vms/{name}/snapshots/{snapshot}")
 async def snapshot(storm: Storm, step: Step) -> None:
+    await renew_snapshot(storm, step, purge=False)
+
+
+async def renew_snapshot(storm: Storm, step: Step, *, purge: bool) -> None:
     """Take a snapshot, after deleting any earlier one of that name."""
     name, disk = _snapshot_name(step), storm.disks[step.vm]
     key, path = f"vm/{step.vm}/snapshot/{name}", f"/v1/vms/{step.vm}/snapshots"
     if key in storm.facts:
-        await change(storm, f"DELETE {path}/{name}", None, {key: None})
+        await change(storm, f"DELETE {path}/{name}{'?purge=true' * purge}", None, {key: None})
         disk.snapshots.pop(name, None)
     before = storm.capture(step.vm)
     await change(storm, f"POST {path}", {"name": name}, {key: True})
