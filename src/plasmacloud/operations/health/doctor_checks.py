@@ -25,8 +25,8 @@ DAY_S: Final = 86_400.0
 CLOCK_S: Final = 3.0
 """The clock offset that is reported. Clocks are read from HTTP Date headers, which have one-second resolution."""
 CERTIFICATE_DAYS: Final = 30
-_PUBLIC_CERTIFICATE_DAYS: Final = 14  # ACME clients usually renew 30 days before the end.
 """The remaining validity that is reported. Renewal is due much earlier, with a third of the lifetime left."""
+_PUBLIC_CERTIFICATE_DAYS: Final = 14  # ACME clients usually renew 30 days before the end.
 AUTHORITY_DAYS: Final = 365
 FULL: Final = 0.8
 LEAST_FREE: Final = 10 * 2**30
