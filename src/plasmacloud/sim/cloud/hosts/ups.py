@@ -152,6 +152,11 @@ class UpsCloud(HostCloud):
             if host.name == name:
                 host.is_disabled, self._down_until_s[server] = False, 0.0
 
+    async def _release_replicas(self) -> None:
+        """Stand in for `release_when_back`, which runs on each machine that has booted."""
+        await asyncio.sleep(3.0)
+        await self._client.delete(REPLICA_HOLD)
+
     # Steps
 
     async def _prepare(self, rng: random.Random) -> str:
@@ -191,8 +196,7 @@ class UpsCloud(HostCloud):
         self.note("ups-without-switch" if is_dark else "ups-with-switch")
         self.kernel.network.heal_all()
         await asyncio.gather(*(self._boot_machine(name, rng.choice((0.0, 1.0, _BOOT_S))) for name in names))
-        await asyncio.sleep(3.0)
-        await self._client.delete(REPLICA_HOLD)
+        await self._release_replicas()
         return ", ".join(f"{name} at {at_s:g} s" for name, at_s in zip(names, delays_s, strict=True)) + before
 
     def _guests_with_remote_primary(self) -> list[object]:
@@ -220,6 +224,7 @@ class UpsCloud(HostCloud):
             await self._boot_machine(name, _BOOT_S)
 
         await asyncio.gather(*map(reboot, names))
+        await self._release_replicas()
         await self._recover()
         if self._policy is HostStop.MIGRATE and any(host.name not in names for host in self.hosts):
             self.note("overlapping-reboots" if len(names) > 1 else "single-reboot")
