@@ -2,9 +2,11 @@
 
 import asyncio
 import contextlib
+import itertools
 import socket
 import threading
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from replica_rig import write
@@ -99,26 +101,49 @@ def test_a_cancelled_copy_closes_its_moment_and_waits_for_its_thread(with_source
     with_source(test)
 
 
-def test_a_move_takes_the_checksums_along_and_computes_none(with_source, tmp_path, monkeypatch):
-    async def test(source, _volume):
-        async def serve(reader, writer):
-            with contextlib.closing(writer), contextlib.suppress(EOFError, ConnectionError):
-                if isinstance(request := await (session := Session(reader, writer)).receive(Request), ReadDisk):
-                    await session.serve_volumes(source, live=source)
-                await _receive_volumes({"": moved}, request.sizes, session)
+def test_the_listing_of_a_whole_volume_does_not_grow_with_its_contiguous_data(monkeypatch):
+    monkeypatch.setattr(moments, "_PAGE_EXTENTS", 2)
+    listing = [(at << 20, 1 << 20) for at in (0, 1, 2, 3, 4, 6)]
+    source = moments.MomentSource.of(Mock(**{"extents.return_value": iter(listing)}))
+    assert asyncio.run(source.extents("")) == [(0, 5 << 20), (6 << 20, 1 << 20)]
+
+
+async def move(source, target):
+    async def serve(reader, writer):
+        with contextlib.closing(writer), contextlib.suppress(EOFError, ConnectionError):
+            if isinstance(request := await (session := Session(reader, writer)).receive(Request), ReadDisk):
+                await session.serve_volumes(source, live=source)
+            try:
+                await _receive_volumes({"": target}, request.sizes, session)
                 await session.respond(Answer())
+            except ImageRefused as error:
+                await session.respond(Answer(problem=str(error)))
 
-        spec = SimpleNamespace(uuid="", disk="", pool="", drive_classes={})
-        async with await streams.listen(serve, "127.0.0.1", 0, None) as server:
-            place = ImageEndpoint(f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
-            async with (
-                open_volumes(place, ReadDisk(disk="web")) as disk,
-                content_of_disk(disk, {"": ""}, "move", "", lambda *_: None) as content,
-                upload_snapshot(place, spec, content),
-            ):
-                pass
+    spec = SimpleNamespace(uuid="", disk="", pool="", drive_classes={})
+    async with await streams.listen(serve, "127.0.0.1", 0, None) as server:
+        place = ImageEndpoint(f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
+        async with (
+            open_volumes(place, ReadDisk(disk="web")) as disk,
+            content_of_disk(disk, {"": ""}, "move", "", lambda *_: None) as content,
+            upload_snapshot(place, spec, content),
+        ):
+            pass
 
+
+def test_a_move_stores_the_checksums_of_its_source(with_source, tmp_path, monkeypatch):
     moved = tmp_path / "moved.raw"
     monkeypatch.setattr(sharing_copy, "block_crcs", None)
-    with_source(test)
+    with_source(lambda source, _volume: move(source, moved))
     assert (moved.read_bytes(), CrcFile(crc_path(moved)).read(0, len(DATA))) == (DATA, block_crcs(DATA))
+
+
+@pytest.mark.parametrize("extent", range(len(EXTENTS)))
+def test_a_move_refuses_data_that_was_damaged_on_its_way(with_source, tmp_path, monkeypatch, extent):
+    async def receive_bytes(session, length):
+        data = await intact(session, length)
+        return b"y" + data[1:] if next(counter) == extent else data
+
+    intact, counter = Session.receive_bytes, itertools.count()
+    monkeypatch.setattr(Session, "receive_bytes", receive_bytes)
+    with pytest.raises(ImageRefused, match=f"byte {EXTENTS[extent][0]} was damaged"):
+        with_source(lambda source, _volume: move(source, tmp_path / "moved.raw"))

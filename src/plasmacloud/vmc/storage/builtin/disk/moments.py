@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple, Self
 
 from plasmacloud.vmc.storage.builtin.engine.moment import Moment
 from plasmacloud.vmc.storage.shared.block_set import pieces
+from plasmacloud.vmc.storage.shared.chunks import joined
 from plasmacloud.vmc.storage.shared.images.protocol import PART_BYTES, Extent, Narrow
 from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, check_space
 from plasmacloud.vmc.storage.shared.workers import in_thread
@@ -82,10 +83,11 @@ class MomentSource:
         return cls(call, facts)
 
     async def extents(self, volume: str, *, changed: bool = False, within: Extent | None = None) -> list[Extent]:
+        """Return sorted extents. Those of a whole volume are joined, because a large one has millions."""
         await self.call("begin_listing", volume, changed, within)
         extents: list[Extent] = []
         while page := await self.call("next_page"):
-            extents += page
+            extents += page if within else joined([extents.pop(), *page] if extents else page)
         return extents
 
     async def read(self, volume: str, offset: int, length: int) -> bytes:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from plasmacloud.base.files.free_space import Fullness, measure
 from plasmacloud.vmc.model.storage_records import ROOT
-from plasmacloud.vmc.storage.builtin.files.block_crcs import CRC_BYTES
+from plasmacloud.vmc.storage.builtin.files.block_crcs import CRC_BYTES, block_crcs
 from plasmacloud.vmc.storage.builtin.files.links import data_path
 from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles, UploadState
@@ -95,7 +95,7 @@ async def receive_snapshot(
                 try:
                     note_written = functools.partial(promises.note_written, request.id)
                     await _receive_volumes(paths, request.sizes, session, done_bytes, record, note_written)
-                except ImageRefused:  # It does not fit.
+                except ImageRefused:  # It does not fit, or is damaged.
                     await asyncio.to_thread(files.discard, request.id)
                     raise
         await session.respond(Answer())
@@ -147,6 +147,12 @@ async def _receive_volumes(
     record: Callable[[int], None] = lambda _: None,
     note_written: Callable[[int], None] = lambda _: None,
 ) -> None:
+    def write(piece: Piece) -> None:
+        if piece.crcs and block_crcs(piece.data) != piece.crcs:  # A move would go on to delete the intact original.
+            hint = "try again; if this recurs, check the memory of the machines and the network between them"
+            raise ImageRefused(f"the data at byte {piece.offset} was damaged on its way to the pool", hint=hint)
+        copies[piece.volume].write_piece(piece)
+
     def sync(_: Piece, written_bytes: int) -> None:
         for copy in copies.values():
             copy.sync()
@@ -159,6 +165,6 @@ async def _receive_volumes(
             note_written(size_bytes)
 
     copies = {it: await asyncio.to_thread(SharingCopy, paths[it], sizes[it], resumes=bool(done_bytes)) for it in paths}
-    await store(receive(), lambda piece: copies[piece.volume].write_piece(piece), sync)
+    await store(receive(), write, sync)
     for copy in copies.values():
         await asyncio.to_thread(copy.finish)

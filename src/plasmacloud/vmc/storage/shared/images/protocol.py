@@ -229,7 +229,7 @@ class WriteExtents(msgspec.Struct, frozen=True, kw_only=True, tag="write"):
     volume: str = ""
     extents: tuple[Extent, ...] = ()
     crcs: tuple[bytes, ...] = ()
-    """For each extent of whole blocks, the CRCs against which another pool has verified it. The server may use them."""
+    """For each extent of whole blocks, the CRCs that it has in another pool. A built-in pool refuses other data."""
 
 
 class CheckRollback(msgspec.Struct, frozen=True, kw_only=True, tag="check-rollback"):
