@@ -34,7 +34,7 @@ DEPENDENCES: Final = {
         "need an S3 master key of which no copy outside the cluster is confirmed", "plasma backup confirm-master-key"
     ),
 }
-"""By the state of the source."""
+"""What a restore depends on, for each state of a source."""
 
 
 class Coverage(NamedTuple):

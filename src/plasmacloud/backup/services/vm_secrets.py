@@ -25,7 +25,7 @@ from plasmacloud.vmc.model.records import CloudInit
 from plasmacloud.vmc.storage.shared.images.connection import RemoteVolumes
 
 CLOUD_INIT: Final = "cloud-init data"
-"""Its name among `Manifest.sealed_parts`. No volume can have this name."""
+"""The name of the cloud-init data in `Manifest.sealed_parts`. No volume can have this name."""
 _LABELS: Final = {TPM_VOLUME: "TPM state", CLOUD_INIT: CLOUD_INIT}
 
 Lacking = Callable[[str], None] | None

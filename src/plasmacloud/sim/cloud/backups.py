@@ -321,7 +321,7 @@ class BackupCloud(DiskCloud):
         self._in_turn(run)
 
     async def _hold(self, rng: random.Random) -> None:
-        """Release the previous hold, and hold a backup while another command prunes. Each round races anew."""
+        """Release the previous hold, and hold a backup while another command prunes. This repeats a few times."""
 
         async def hold(client: Client, backup: Backup) -> None:
             await hold_backup(client, self._place, backup, "", 0)

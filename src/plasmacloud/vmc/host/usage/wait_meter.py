@@ -43,7 +43,7 @@ class Reading(NamedTuple):
 
     at_s: float
     run_delays_s: Mapping[int, float] = {}
-    """By thread: the time that it was runnable, but did not run. This includes ``throttled_s``."""
+    """How long each thread was runnable, but did not run. This includes ``throttled_s``."""
     throttled_s: float | None = None
     """The time that a CPU limit has held it back, if it has had one. This is a sum over the host's CPUs."""
     drives: Mapping[str, DriveCounters] = {}
