@@ -27,12 +27,12 @@ def test_pruning_keeps_a_chunk_that_only_an_older_kept_backup_shares(tmp_path):
 
 
 def test_a_backup_whose_last_chunk_cannot_be_stored_is_not_committed(tmp_path, monkeypatch):
-    def refuse_chunks(path, data, write=blobs.write_durably):
+    def refuse_chunks(path, data, write=blobs._write_file):
         if path.is_relative_to(tmp_path / "chunks"):
             raise OSError(errno.EIO, "injected")
         write(path, data)
 
-    monkeypatch.setattr(blobs, "write_durably", refuse_chunks)
+    monkeypatch.setattr(blobs, "_write_file", refuse_chunks)
     with pytest.raises(StorageError, match="injected"):
         Disk(tmp_path, BLOCK).back_up()
     assert not list(tmp_path.glob("*.backup"))

@@ -87,7 +87,7 @@ def test_a_full_share_can_be_pruned_until_another_machine_claims_it(tmp_path, mo
         (tmp_path / "vault/copy.lock").write_bytes(b"vault2 0 0")
         await asyncio.sleep(60)
 
-    monkeypatch.setattr("plasmacloud.backup.chunks.blobs.write_durably", refuse)
+    monkeypatch.setattr("plasmacloud.backup.chunks.blobs._write_file", refuse)
     with pytest.raises(Busy, match="vault2"):
         asyncio.run(with_locked_copy(share, prune))
 

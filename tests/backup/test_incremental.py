@@ -90,7 +90,7 @@ def test_an_interrupted_backup_leaves_nothing(tmp_path: Path) -> None:
 @pytest.fixture
 def slow_folder(monkeypatch: pytest.MonkeyPatch) -> tuple[threading.Event, threading.Event]:
     """Hold every chunk write in its thread. Return the events "a write has begun" and "the writes may continue"."""
-    begun, released, write = threading.Event(), threading.Event(), blobs.write_durably
+    begun, released, write = threading.Event(), threading.Event(), blobs._write_file
 
     def held_write(path: Path, data: bytes) -> None:
         if path.parent.parent.name == "chunks":
@@ -98,7 +98,7 @@ def slow_folder(monkeypatch: pytest.MonkeyPatch) -> tuple[threading.Event, threa
             assert released.wait(DEADLINE_S)
         write(path, data)
 
-    monkeypatch.setattr(blobs, "write_durably", held_write)
+    monkeypatch.setattr(blobs, "_write_file", held_write)
     return begun, released
 
 

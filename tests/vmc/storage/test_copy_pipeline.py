@@ -3,13 +3,17 @@
 import asyncio
 import os
 import threading
+from unittest import mock
 from unittest.mock import AsyncMock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from plasmacloud.base.files.uncached import DIRECT_BYTES, write_uncached
+from plasmacloud.vmc.storage.builtin.files import sharing_copy
 from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
+from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
 from plasmacloud.vmc.storage.shared.images import pipeline
 from plasmacloud.vmc.storage.shared.images.importing import receive_writes
@@ -138,3 +142,17 @@ def test_a_bulk_reader_returns_its_data_in_order_however_it_arrives(arrivals, le
 
     is_read = asyncio.Event()
     asyncio.run(asyncio.wait_for(main(), DEADLINE_S))
+
+
+def test_a_copy_that_bypasses_the_cache_writes_only_long_aligned_runs_directly(tmp_path):
+    expected = bytearray(5 * DIRECT_BYTES)
+    (copy := SharingCopy(tmp_path / "copy.raw", len(expected))).bypasses_cache = True
+    writes = [(7, 100), (CHUNK_BYTES, DIRECT_BYTES + 9), (2 * DIRECT_BYTES + 1, DIRECT_BYTES), (4 * DIRECT_BYTES, 4096)]
+    with mock.patch.object(sharing_copy, "write_uncached", wraps=write_uncached) as direct:
+        for offset, length in writes:
+            expected[offset : offset + length] = data = os.urandom(length)
+            copy.write(offset, data)
+    copy.finish()
+    assert [call.args[1] for call in direct.call_args_list] == [CHUNK_BYTES]
+    assert (tmp_path / "copy.raw").read_bytes() == expected
+    assert copy.crcs.read(0, len(expected)) == block_crcs(expected)

@@ -12,8 +12,9 @@ from plasmacloud.backup.chunks.names import BESIDE, locate
 from plasmacloud.backup.chunks.summaries import read_folder, read_object
 from plasmacloud.backup.share_calls import on_share
 from plasmacloud.base.errors import StorageError, reported_as
-from plasmacloud.base.files.durable_file import sync_directory, write_durably
+from plasmacloud.base.files.durable_file import durable_file, sync_directory
 from plasmacloud.base.files.free_space import Fullness, measure
+from plasmacloud.base.files.uncached import read_file_uncached, write_uncached
 from plasmacloud.common.s3_protocol.accounts import S3Path
 from plasmacloud.common.s3_protocol.client import S3Client, S3Failed
 from plasmacloud.vmc.storage.shared.chunks import Range
@@ -75,7 +76,10 @@ class Blobs(Protocol):
 
 
 class FolderBlobs:
-    """`Blobs` in a folder. The folder itself is never created, because its absence may be a missing mount."""
+    """`Blobs` in a folder. The folder itself is never created, because its absence may be a missing mount.
+
+    Large files bypass the page cache, so a test restore reads what the drive or the share has stored.
+    """
 
     def __init__(self, root: Path) -> None:
         self._root, self.name = root, root.name
@@ -88,7 +92,7 @@ class FolderBlobs:
         def read(path: Path) -> bytes | None:
             try:
                 if span is None:
-                    return path.read_bytes()
+                    return read_file_uncached(path)
                 with path.open("rb", buffering=0) as file:
                     return os.pread(file.fileno(), span[1], span[0])
             except FileNotFoundError:
@@ -105,7 +109,7 @@ class FolderBlobs:
                 if not folder.is_dir():
                     folder.mkdir(mode=0o700, exist_ok=True)
                     sync_directory(folder.parent)
-            write_durably(path, data)
+            _write_file(path, data)
 
         await self._in_thread("write", name, write)
 
@@ -162,6 +166,11 @@ class FolderBlobs:
         path = Path(*self._locate(name))
         with reported_as(StorageError, f"cannot {verb} {path}"):
             return await on_share(self._root, lambda: work(path))
+
+
+def _write_file(path: Path, data: bytes) -> None:
+    with durable_file(path) as file:
+        write_uncached(file.fileno(), 0, data)
 
 
 def range_header(span: Range | None) -> dict[str, str]:

@@ -25,6 +25,13 @@ def huge_pages(length: int) -> mmap.mmap:
     return memory
 
 
+def aligned_buffer(length: int) -> memoryview:
+    """Return zeros from the heap, which reuses freed memory. The kernel would allocate each page of a new mapping."""
+    memory = bytearray(length + BLOCK_BYTES)
+    start = -ctypes.addressof(ctypes.c_char.from_buffer(memory)) % BLOCK_BYTES
+    return memoryview(memory)[start : start + length]
+
+
 def is_aligned(view: memoryview) -> bool:
     """Return whether the view is known to start on a block boundary."""
     return bool(view) and not view.readonly and not ctypes.addressof(ctypes.c_char.from_buffer(view)) % BLOCK_BYTES

@@ -5,11 +5,11 @@ functions raise `OSError`.
 """
 
 import errno
-import fcntl
 import os
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
+from plasmacloud.base.files.uncached import directly
 from plasmacloud.base.memory.aligned import BLOCK_BYTES, huge_pages, is_aligned, padded
 from plasmacloud.lightningstor.data.stripes import STRIPE_BYTES
 
@@ -45,24 +45,13 @@ def read_direct(path: str, start: int = 0, length: int = STRIPE_BYTES) -> bytes:
     """Read ``length`` bytes at ``start``, or fewer at the end of the file."""
     descriptor, buffer = os.open(path, os.O_RDONLY), _own.buffer[: padded(length)]
     try:
-        return bytes(buffer[: min(length, _directly(descriptor, lambda: os.preadv(descriptor, [buffer], start)))])
+        return bytes(buffer[: min(length, directly(descriptor, lambda: os.preadv(descriptor, [buffer], start)))])
     finally:
         os.close(descriptor)
 
 
 def _write_all(descriptor: int, start: int, vectors: list[memoryview]) -> int:
     length = sum(map(len, vectors))
-    if _directly(descriptor, lambda: os.pwritev(descriptor, vectors, start)) < length:
+    if directly(descriptor, lambda: os.pwritev(descriptor, vectors, start)) < length:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     return length
-
-
-def _directly(descriptor: int, transfer: Callable[[], int]) -> int:
-    try:
-        fcntl.fcntl(descriptor, fcntl.F_SETFL, os.O_DIRECT)
-        return transfer()
-    except OSError as error:
-        if error.errno != errno.EINVAL:
-            raise
-    fcntl.fcntl(descriptor, fcntl.F_SETFL, 0)
-    return transfer()

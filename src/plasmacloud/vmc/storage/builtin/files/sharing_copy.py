@@ -14,6 +14,7 @@ from typing import Final
 from plasmacloud.base.files.durable_file import sync_directory
 from plasmacloud.base.files.free_space import Fullness, measure
 from plasmacloud.base.files.sparse_files import clone_range
+from plasmacloud.base.files.uncached import DIRECT_BYTES, write_uncached
 from plasmacloud.vmc.model.scrubs import Problem
 from plasmacloud.vmc.storage.builtin.files.block_crcs import ZERO_CRC, bad_blocks, block_crcs
 from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, crc_path
@@ -39,6 +40,8 @@ class SharingCopy:
         self.folder = crc_path(path).parent
         self.file, self.crcs = SharedFile(path, create=True), CrcFile(crc_path(path), create=True)
         self.done_bytes, self.provenance = 0, Provenance.ORIGINAL
+        self.bypasses_cache = False
+        """Whether `write` passes long runs straight to the drive."""
         self._has_guessed = False
         if resumes and os.fstat(self.file.fileno()).st_size == size_bytes:
             self.done_bytes = size_bytes if self.crcs.header().sequence else self.crcs.progress()
@@ -71,7 +74,10 @@ class SharingCopy:
         if offset >= CACHED_BYTES:
             self._caches[0].visit(offset, len(data))
         for start, length, part in sparse_parts(offset, data):
-            self.file.write(start, length, part)
+            if self.bypasses_cache and part is not None and length >= DIRECT_BYTES and not start % BLOCK_BYTES:
+                write_uncached(self.file.fileno(), start, part)
+            else:
+                self.file.write(start, length, part)
             if not crcs and part is None and not (start | length) % BLOCK_BYTES:
                 self.crcs.store(start, length, None)
             elif not crcs:

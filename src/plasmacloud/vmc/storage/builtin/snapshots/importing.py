@@ -14,7 +14,7 @@ from plasmacloud.base.files.free_space import Fullness, measure
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.storage.builtin.files.block_crcs import CRC_BYTES, block_crcs
 from plasmacloud.vmc.storage.builtin.files.links import data_path
-from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
+from plasmacloud.vmc.storage.builtin.files.sharing_copy import CACHED_BYTES, SharingCopy
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles, UploadState
 from plasmacloud.vmc.storage.builtin.snapshots.follower import SnapshotFollower
 from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES
@@ -94,7 +94,8 @@ async def receive_snapshot(
                     await _make_space(follower, files, directory, size_bytes, promised_bytes, uploads)
                 try:
                     note_written = functools.partial(promises.note_written, request.id)
-                    await _receive_volumes(paths, request.sizes, session, done_bytes, record, note_written)
+                    is_large = request.data_bytes >= CACHED_BYTES
+                    await _receive_volumes(paths, request.sizes, session, done_bytes, record, note_written, is_large)
                 except ImageRefused:  # It does not fit, or is damaged.
                     await asyncio.to_thread(files.discard, request.id)
                     raise
@@ -146,6 +147,7 @@ async def _receive_volumes(
     done_bytes: int = 0,
     record: Callable[[int], None] = lambda _: None,
     note_written: Callable[[int], None] = lambda _: None,
+    bypasses_cache: bool = False,
 ) -> None:
     def write(piece: Piece) -> None:
         if piece.crcs and block_crcs(piece.data) != piece.crcs:  # A move would go on to delete the intact original.
@@ -165,6 +167,8 @@ async def _receive_volumes(
             note_written(size_bytes)
 
     copies = {it: await asyncio.to_thread(SharingCopy, paths[it], sizes[it], resumes=bool(done_bytes)) for it in paths}
+    for copy in copies.values():
+        copy.bypasses_cache = bypasses_cache
     await store(receive(), write, sync)
     for copy in copies.values():
         await asyncio.to_thread(copy.finish)
