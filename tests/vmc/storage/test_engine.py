@@ -7,6 +7,7 @@ import random
 import socket
 import struct
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from hypothesis import given, settings
@@ -109,7 +110,9 @@ def test_a_point_in_time_view_keeps_its_content_tracks_changes_and_can_be_restor
         asyncio.run(old.save("", directory / "saved"))
     assert (directory / "saved").read_bytes() == before
     known = parse_checkpoint(old.checkpoint) if len(third) % 2 else 0
-    restore_volume(group, OPEN, volume, directory / "saved", known, max, StoredFiles(directory))
+    with mock.patch("plasmacloud.vmc.storage.builtin.disk.rollback.bad_blocks") as second_check:
+        restore_volume(group, OPEN, volume, directory / "saved", known, max, StoredFiles(directory))
+    assert not second_check.called
     assert volume.path.read_bytes() == before
 
 

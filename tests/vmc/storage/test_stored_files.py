@@ -25,7 +25,7 @@ from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.builtin.scrub import checksummer
 from plasmacloud.vmc.storage.builtin.scrub.walks import walk_file
 from plasmacloud.vmc.storage.builtin.snapshots.follower import SnapshotFollower
-from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES, RUN_CHUNKS
 from plasmacloud.vmc.storage.shared.images import pipeline
 from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint
 from plasmacloud.vmc.storage.shared.images.image_files import new_image
@@ -73,6 +73,23 @@ def test_a_scrub_reports_verified_copies_that_differ_and_overwrites_neither(tmp_
         file.scrub(range(2))
     assert [list(each.unrepaired) for each in with_peer.damage.values()] == [[0]]
     assert path.read_bytes() == DATA
+
+
+@pytest.mark.parametrize(("bad_chunks", "reads"), [([], 3), ([17], 3 + RUN_CHUNKS), ([32], 4)])
+def test_a_scrub_reads_long_runs_and_single_chunks_only_around_damage(tmp_path, bad_chunks, reads):
+    (path := SnapshotFiles(tmp_path).path(ID, "")).parent.mkdir(parents=True)
+    copy = SharingCopy(path, size_bytes := 2 * RUN_CHUNKS * CHUNK_BYTES + BLOCK)
+    copy.write(0, os.urandom(size_bytes))
+    copy.finish()
+    for chunk in bad_chunks:
+        flip(path, chunk * CHUNK_BYTES)
+    with (
+        (stored := StoredFiles(tmp_path)).open(path) as file,
+        patch.object(stored_file, "read_uncached", wraps=stored_file.read_uncached) as read,
+    ):
+        file.scrub(range(2 * RUN_CHUNKS + 1))
+    assert read.call_count == reads
+    assert [chunk for each in stored.damage.values() for chunk in each.unrepaired] == bad_chunks
 
 
 def test_a_peer_that_has_timed_out_rests_during_comparisons_but_is_asked_for_a_repair(tmp_path, with_peer, monkeypatch):

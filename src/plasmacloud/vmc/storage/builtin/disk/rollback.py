@@ -58,11 +58,11 @@ def restore_volume(
         mark_all(group, volume, group.links(volume), inherited)
     with stored.open(source) as file:
         for percent, (offset, length) in _ranges(volume, file, changes):
-            data, crcs = file.read_blocks(offset, length)
-            if bad_blocks(offset, data, crcs):
-                group.write_blocks(writer, volume, offset, data, crcs)
+            piece = file.read_piece(offset, length)
+            if not piece.is_intact and bad_blocks(offset, piece.data, piece.crcs):
+                group.write_blocks(writer, volume, offset, piece.data, piece.crcs)
             else:
-                for part in sparse_parts(offset, data):
+                for part in sparse_parts(offset, piece.data):
                     take_turn()
                     group.write(writer, volume, *part, done)
             progress(percent, length)

@@ -2,10 +2,10 @@
 
 import errno
 import itertools
-import mmap
 import os
 from typing import Final
 
+from plasmacloud.base.memory.aligned import aligned_buffer
 from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, allocated_units, read_at
 
 _FOLIO_BYTES: Final = 2 << 20
@@ -67,9 +67,9 @@ def read_uncached(descriptor: int, offset: int, length: int) -> bytes:
     try:
         direct = os.open(f"/proc/self/fd/{descriptor}", os.O_RDONLY | os.O_DIRECT)
         try:
-            buffer = mmap.mmap(-1, length + -length % BLOCK_BYTES, mmap.MAP_PRIVATE)
+            buffer = aligned_buffer(length + -length % BLOCK_BYTES)
             os.preadv(direct, (buffer,), offset)
-            return buffer[:length]
+            return bytes(buffer[:length])
         finally:
             os.close(direct)
     except OSError as error:

@@ -209,6 +209,11 @@ class StoredFile:
         """Return whole blocks, with zeros past the end, and their CRCs. Blocks that cannot be repaired stay bad."""
         return self._read_intact(offset, length) or self._read_repaired(offset, length)
 
+    def read_piece(self, offset: int, length: int) -> Piece:
+        """Like `read_blocks`, but also tell whether the data needed no repair, so that it need not be checked again."""
+        intact = self._read_intact(offset, length)
+        return Piece("", offset, *(intact or self._read_repaired(offset, length)), is_intact=bool(intact))
+
     def read(self, offset: int, length: int) -> bytes:
         """Read a range, which need not be aligned. Raise `BadBlock` if it cannot be repaired."""
         start, count = offset - offset % BLOCK_BYTES, offset % BLOCK_BYTES + length + -(offset + length) % BLOCK_BYTES
@@ -248,13 +253,17 @@ class StoredFile:
         extent, width = (chunks.start * CHUNK_BYTES, len(chunks) * CHUNK_BYTES), _CHUNK_CRC_BYTES
         region = chunks.start // REGION_CHUNKS
         with_data = [chunk for chunk in self.data_chunks(region) if chunk in chunks]
-        suspects = {it for it in with_data if not self._read_intact(it * CHUNK_BYTES, CHUNK_BYTES, read_uncached)}
+        failed = [run for run in runs(with_data, self.size_bytes) if not self._is_intact_on_drive(chunks_of(*run))]
+        suspects = {it for run in failed for it in chunks_of(*run) if not self._is_intact_on_drive(range(it, it + 1))}
         for reply in self._ask_peers(extent=extent) if with_data or region in self._borrowed_regions else ():
             versions = zip(chunks, split(self.crcs(*extent), width), split(reply.extent_crcs, width), strict=False)
             suspects.update(chunk for chunk, own, theirs in versions if own != theirs)
         for chunk in sorted(suspects):
             self._repair(chunk)
         return len(with_data) * CHUNK_BYTES
+
+    def _is_intact_on_drive(self, chunks: range) -> bool:
+        return self._read_intact(chunks.start * CHUNK_BYTES, len(chunks) * CHUNK_BYTES, read_uncached) is not None
 
     def clone(self, copy: SharingCopy, progress: CopyProgress, *, strict: bool) -> Iterator[Piece | None]:
         """Share blocks with ``copy``, and yield the pieces that it must be given. ``strict`` refuses bad blocks."""
