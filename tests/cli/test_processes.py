@@ -166,6 +166,16 @@ def test_kv_get_imports_no_heavy_or_server_modules() -> None:
     assert len(loaded) < 330, "each costs about a quarter of a millisecond"
 
 
+def test_a_command_that_serves_its_own_request_imports_no_library_for_tokens_or_consoles() -> None:
+    loaded = imported(
+        "import plasmacloud.cli.common.cloud.direct\n"
+        "from plasmacloud.operations.api.local import find_route\n"
+        "find_route('POST', '/v1/vms/web/move'), find_route('POST', '/v1/pools/default/scrub')"
+    )
+    assert "plasmacloud.vmc.api.console_routes" in loaded
+    assert not loaded & {"jwt", "cryptography", "websockets.asyncio"}
+
+
 def test_a_member_loads_at_its_start_only_what_every_member_needs() -> None:
     loaded = imported("import plasmacloud.cli.chainfire.serve, plasmacloud.chainfire.server")
     assert "plasmacloud.chainfire.replica.replica" in loaded

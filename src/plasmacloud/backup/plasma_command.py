@@ -15,6 +15,7 @@ from plasmacloud.base.waiting import wait_until
 
 PLASMA: Final = (sys.executable, "-m", "plasmacloud")
 _REAP_S: Final = 10.0
+_POLL_S: Final = 0.02
 
 
 class CommandFailed(PlasmaError):
@@ -37,7 +38,7 @@ async def run_plasma_json(arguments: Sequence[str], timeout_s: float) -> dict[st
         argv = [*PLASMA, *arguments, "-o", "json"]
         process = launch(argv, stdin=subprocess.DEVNULL, stdout=stdout, stderr=stderr, env=environment())
         try:
-            if not await wait_until(has_exited, timeout_s):
+            if not await wait_until(has_exited, timeout_s, _POLL_S):
                 raise CommandFailed(f"{what} did not finish within {timeout_s:.0f} s")
         finally:
             if process.poll() is None:

@@ -2,20 +2,23 @@
 
 Validation is stricter than the library's: one algorithm, one header form, canonical base64 only, and a bounded size.
 Keys are looked up among the known ones, so nothing in a token can trigger a network request.
+
+The library is imported where it is used, because a command that serves its own requests sees no token.
 """
 
 import binascii
 import hashlib
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-import jwt
 import msgspec
-from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.identity.records import PublicKey
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 
 ALGORITHM: Final = "ES256"
 TYPE: Final = "at+jwt"
@@ -97,12 +100,16 @@ def as_jwk(key: PublicKey) -> dict[str, str]:
     return {**parts, "kid": key.kid, "use": "sig", "alg": ALGORITHM}
 
 
-def sign(claims: Claims, kid: str, key: EllipticCurvePrivateKey) -> str:
+def sign(claims: Claims, kid: str, key: "EllipticCurvePrivateKey") -> str:
+    import jwt
+
     return jwt.encode(msgspec.to_builtins(claims), key, algorithm=ALGORITHM, headers={"kid": kid, "typ": TYPE})
 
 
 def read_signed(token: str, keys: Mapping[str, PublicKey]) -> tuple[Claims, PublicKey]:
     """Verify a token's signature, and return its claims and signing key. Raises `TokenRefused`."""
+    import jwt
+
     if len(token) > MAX_CHARS:
         raise TokenRefused(f"the token has more than {MAX_CHARS} characters")
     parts = token.split(".")

@@ -7,14 +7,13 @@ Each connection is relayed to the console server of the host that runs the VM at
 import asyncio
 import contextlib
 from collections.abc import Mapping
-from typing import Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 from urllib.parse import quote, urlencode
 
 import msgspec
 from litestar import Request, get
 from litestar.params import PathParameter, QueryParameter
 from litestar.types import ASGIApp, Scope
-from websockets.asyncio.client import ClientConnection
 from websockets.exceptions import ConnectionClosed
 
 from plasmacloud.base.problems import CONFLICT, NOT_FOUND, Problem
@@ -26,6 +25,9 @@ from plasmacloud.vmc.api.auth import SECRET
 from plasmacloud.vmc.api.pool_access import PoolAccess
 from plasmacloud.vmc.service.console_location import NoConsole, VmLocation, locate_vm
 from plasmacloud.vmc.service.host_connection import connect_to_host
+
+if TYPE_CHECKING:
+    from websockets.asyncio.client import ClientConnection
 
 MOVED: Final = 4000
 """The close code after which a client should reconnect: the VM has left the host, or the host does not answer."""
@@ -116,7 +118,7 @@ async def _connect(scope: Scope, client: Client, pools: PoolAccess, vm: str, pla
 class _Relay:
     """Relays messages between a viewer and a host for as long as the viewer is authorised and the VM is there."""
 
-    def __init__(self, scope: Scope, client: Client, vm: str, place: VmLocation, there: ClientConnection) -> None:
+    def __init__(self, scope: Scope, client: Client, vm: str, place: VmLocation, there: "ClientConnection") -> None:
         self._scope = scope
         self._client = client
         self._vm = vm
