@@ -44,7 +44,7 @@ from plasmacloud.vmc.storage.shared.images.protocol import (
     check_image_name,
 )
 from plasmacloud.vmc.storage.shared.images.provisioning import is_built_in
-from plasmacloud.vmc.storage.shared.images.session import Session
+from plasmacloud.vmc.storage.shared.images.session import IDLE_S, Session
 from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress
 
 _COPIES_AT_ONCE: Final = 2
@@ -111,6 +111,8 @@ class ImageRequestHandler:
     async def _send(self, request: ReadImage, session: Session) -> None:
         if request.can_wait and self._sending.locked():
             raise ImageRefused("the servers that have it are busy with other copies")
+        if request.can_wait:  # A server that has lost its power must not keep its turn for long.
+            session.reader_idle_s = IDLE_S
         async with self._sending if request.can_wait else contextlib.nullcontext():
             with self._catalog.open(request).uncached() as source:
                 await session.serve_volumes(source)

@@ -56,6 +56,8 @@ class Session:
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
         self._writer = writer
+        self.reader_idle_s = _READER_IDLE_S
+        """How long a client may pause between two reads of volumes."""
 
     async def receive(self, kind: object, within_s: float = IDLE_S) -> Any:
         """Read the next message, which must be of this type."""
@@ -119,7 +121,7 @@ class Session:
             unverified = live.unverified
         await self.respond(msgspec.structs.replace(opened, unverified=tuple(sorted(unverified))))
         while True:
-            request = await self.receive(ListExtents | ReadRange | Narrow, _READER_IDLE_S)
+            request = await self.receive(ListExtents | ReadRange | Narrow, self.reader_idle_s)
             if request.volume not in source.sizes:
                 raise ImageRefused(f"there is no volume {request.volume!r}")
             if isinstance(request, ListExtents):
