@@ -152,10 +152,14 @@ class Damage:
         _, _, disk, block, _, _, at_s = defects[0]
         is_approved = len(in_sync) == 1 and in_sync[0].has_lost_checksums(disk)
         is_approved &= block in oracle.ruined or any(it.is_on(in_sync[0]) for it in defects)
-        if block in oracle.lost or block in oracle.abandoned or not (is_approved or block in oracle.unverified):
+        if block in oracle.abandoned or not (is_approved or block in oracle.unverified):
             return
         original, holders = self._originals[disk, block], self._holders.get((disk, block))
         having = {it for it in self._cloud.servers if _content(it, disk, block) == original}
+        if block in oracle.lost:
+            if having:  # A crash has excused the damage, but an operator may still have to choose a copy.
+                oracle.ruined.add(block)
+            return
         holders = {it for it in (having if holders is None else holders) if it.has_own_checksums(disk)}
         if not holders or oracle.was_written(block, at_s, math.inf):
             oracle.lost.add(block)  # No replica has a verified copy of this version.
