@@ -419,3 +419,8 @@ def test_a_round_has_the_writes_that_followed_the_closing_of_a_volume(disks):
         write(disks[0], "", 0, b"new")
         connection.round()
     assert content(disks[1]) == content(disks[0])
+
+
+def test_a_restored_vm_whose_link_has_no_term_can_be_promoted(disks):
+    restored = open_standby(disks[1], replace(LINK, term="", has_run=True))
+    assert restored.call(rounds.Seal()).sizes.keys() == set(NAMES)
