@@ -158,8 +158,8 @@ def test_the_walks_vary_every_input_of_the_decisions():
         assert not walk_with_restore(seed, recording).problem
         assert not walk_with_lost_checksums(seed, recording).problem
         # The model has one pool, and no decision depends on TLS. It has no blocks either, so live restores are left to
-        # the simulator's profile `restores`.
-        unmodelled = {"pool", "tls", "live_restore", "awaits_backup"}
+        # the simulator's profile `restores`. The second site is left to the profile `sites`.
+        unmodelled = {"pool", "tls", "live_restore", "awaits_backup", "site"}
         if not (constant := {name for name, seen in values.items() if len(seen) < 2} - unmodelled):
             break
     assert not constant
