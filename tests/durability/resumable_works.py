@@ -184,7 +184,7 @@ class RestoreInPlace(FirstBackup):
         self.guest.fill(self.group, share=0.5)
         self.guest.run(self.group)
         self.maybe_lose_change_log(self.group)
-        trial.step_before(rollback, "bad_blocks")
+        trial.step_before(rollback, "sparse_parts")
 
     @property
     def lets_guest_start(self):
