@@ -57,8 +57,9 @@ class StatusJudge:
         async for _ in Polling(storm.deadline_s / 2, _EVERY_S):
             is_over = time.monotonic() > began_s + step.for_s  # Until then, a green status may just be late.
             asked = min(storm.deployment.with_role("api"), key=machines.__contains__)
+            was_hidden = len(active) > 1  # Without a quorum, the answer can take longer than the other fault lasts.
             report = await self._ask(asked) or await self._run_command(asked)
-            if len(active) > 1:
+            if was_hidden or len(active) > 1:
                 return
             problem = diagnosis.missed_fault(report, step.do, machines) if report else f"no status during {step.do}"
             if report and not problem and (is_over or report["causes"]):
