@@ -80,7 +80,7 @@ def output(made: Machines, host: str, script: str) -> str:
 def test_a_host_has_a_name_processes_and_a_boot_id_of_its_own(tmp_path: Path) -> None:
     async def life() -> None:
         async with machines(tmp_path) as (made, _):
-            look = "hostname; cat /proc/sys/kernel/random/boot_id; ls /proc | grep -c '^[0-9]'; pwd"
+            look = "hostname; cat /proc/sys/kernel/random/boot_id; ls /proc | grep -c '^[0-9]'; pwd -P"
             name, boot, processes, directory = output(made, "a", look).split()
             assert name == "a"
             assert int(processes) < 8
