@@ -117,6 +117,9 @@ def test_ovn_meters_both_directions_of_a_limited_port():
     assert not meters(0)
 
 
+needs_taps = pytest.mark.skipif(
+    not os.access("/dev/net/tun", os.R_OK | os.W_OK), reason="this user may not open /dev/net/tun"
+)
 LIMIT_A_TAP = """
 import json, pathlib, sys
 from plasmacloud.vmc.host.agent.bridge_nics import create_nic_tap, remove_unused_taps
@@ -140,6 +143,7 @@ print(json.dumps([states, "ifb-" in iproute("ip", "link")]))
 """
 
 
+@needs_taps
 def test_the_limit_of_a_tap_is_changed_lifted_and_removed_with_it(tmp_path):
     require_namespaces()
     argv = ["unshare", "--map-root-user", "--net", sys.executable, "-c", LIMIT_A_TAP, tmp_path]
@@ -184,6 +188,7 @@ print(json.dumps([any(seen), passes(other, trunk, "8100 0078")]))
 """
 
 
+@needs_taps
 def test_only_guests_of_the_default_project_exchange_tagged_frames_whatever_their_limit(tmp_path):
     require_namespaces()
     argv = ["unshare", "--map-root-user", "--net", sys.executable, "-c", SEND_TAGGED_FRAMES, tmp_path]

@@ -145,7 +145,8 @@ async def test_a_truncated_file_is_not_imported_and_stays_in_the_inbox_until_it_
     monkeypatch.setattr(provisioning, "_INBOX_S", 0)
     table = struct.pack("<446x4xB3xII48x", 0x83, 1, len(DATA) * 4 // 512) + b"\x55\xaa"
     (raw := images.parent / "raw").write_bytes(table + DATA * 4)
-    subprocess.run([find_qemu().img, "convert", "-O", kind, raw, file := images / f"debian.{kind}"], check=True)
+    qemu, file = find_qemu(), images / f"debian.{kind}"
+    subprocess.run([qemu.img, "convert", "-O", kind, raw, file], env=qemu.full_environment(), check=True)
     whole, catalog = file.read_bytes(), new_catalog(images, cloud := VirtualCloud())
     os.truncate(file, len(whole) - len(DATA))
     assert await settle(catalog)
