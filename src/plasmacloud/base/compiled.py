@@ -97,6 +97,7 @@ MODULES: Mapping[str, str] = {
     "plasmacloud.vmc.storage.builtin.engine.fairness": "every batch of writes and every flush",
     "plasmacloud.vmc.storage.builtin.engine.group": "every write and flush of a VM disk",
     "plasmacloud.vmc.storage.builtin.engine.link": "every replicated write",
+    "plasmacloud.vmc.storage.builtin.engine.sync_intents": "every batch of writes and every sync of a VM disk",
     "plasmacloud.vmc.storage.builtin.engine.sync_queue": "every flush of a VM disk",
 }
 """The modules to compile.
