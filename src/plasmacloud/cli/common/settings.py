@@ -199,8 +199,7 @@ root_options = options(
     _root_option(
         "--api",
         metavar="URL,…",
-        help="API servers for the VM, image, network, host, task and status commands.  [default: those that "
-        "`plasma login` has found, unless --endpoints is given]",
+        help="API servers to connect to.  [default: those that `plasma login` has found, unless --endpoints is given]",
     ),
     _root_option("--api-token-file", type=FILE, metavar="FILE", help="An API token to use instead of a login."),
     _root_option("--project", metavar="NAME", help="The project of VMs, images and networks."),

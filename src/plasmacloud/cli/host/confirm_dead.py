@@ -33,9 +33,11 @@ def confirm_dead(settings: CloudSettings, name: str, reason: str, operator: str)
     """Declare a lost host dead, so that its VMs fail over immediately.
 
     Normally the controller waits before a failover: until the lease expires, then for the restart delay, and longer if
-    most hosts are lost. This command ends the wait. The disks are still fenced from the old host first, so a mistaken
-    confirmation loses no data, but it restarts the VMs. The command is refused while the host is alive, and the
-    confirmation is cleared when the host returns.
+    most hosts are lost. This command ends the wait. It is refused while the host is alive, and the confirmation is
+    cleared when the host returns.
+
+    Disks in pools are still fenced from the old host first, so a mistaken confirmation only restarts their VMs. Nothing
+    can fence a shared passed-through drive: if a VM has one, switch the host off first.
     """
     if not operator.strip() or not reason.strip():
         raise click.UsageError("--reason and --operator must not be empty")

@@ -1,7 +1,7 @@
 """Declare a host dead, so that its VMs fail over without the grace periods of `vmc.controller.reconciler`.
 
 A confirmation only shortens a wait; it is not a fence. The pool still fences older generations from each disk before
-the VM starts elsewhere. A mistaken confirmation therefore restarts the host's VMs, but loses no data.
+the VM starts elsewhere. A mistaken confirmation therefore restarts the host's VMs, but loses no data in a pool.
 
 A host that renews its lease is alive and cannot be declared dead. A host that has missed three renewals is
 unresponsive, and its lease, which may have an hour left, is revoked on its behalf. A host that was only slow then takes
