@@ -11,9 +11,11 @@ import pytest
 
 from plasmacloud.base.release_levels import LEVEL, PREVIOUS_LEVEL, release_of
 from plasmacloud.cluster.join.admission import PROTOCOL, JoinRequest, Refused, decide
+from plasmacloud.cluster.leave import archive_config
+from plasmacloud.cluster.machine_config import MachineConfig
 from plasmacloud.cluster.records import TokenRecord
 from plasmacloud.cluster.registration import Machine, keep_release_level
-from plasmacloud.cluster.seen_level import read_seen_level
+from plasmacloud.cluster.seen_level import read_seen_level, record_level
 from plasmacloud.cluster.supervisor.forced_restart import restart_supervisor
 from plasmacloud.cluster.supervisor.machine_state import OWN_LOCK, MachineState, write_state
 from plasmacloud.cluster.supervisor.release_switch import ReleaseSwitch
@@ -77,6 +79,16 @@ async def test_a_machine_does_not_go_back_when_a_restored_store_has_forgotten_th
     with pytest.raises(NotNow, match="cannot go back"):
         await require_path(client, previous, tmp_path)
     await require_path(client, release_of(LEVEL), tmp_path)
+
+
+@in_virtual_time
+async def test_a_machine_that_has_left_follows_the_level_of_its_next_cluster(tmp_path):
+    machine = MachineConfig(name="n1", address="192.0.2.1", endpoints=(), data_dir=str(tmp_path))
+    machine.run_dir.mkdir()
+    record_level(machine.run_dir, LEVEL)
+    for _ in range(2):  # An interrupted `cluster leave` is repeated.
+        archive_config(machine, tmp_path / "server.toml")
+    await require_path(VirtualClient({LEVEL_KEY: PREVIOUS_LEVEL}), release_of(PREVIOUS_LEVEL), machine.run_dir)
 
 
 def test_the_previous_release_can_join_only_until_the_level_rises():

@@ -16,6 +16,7 @@ from plasmacloud.client.ops import delete
 from plasmacloud.cluster import records
 from plasmacloud.cluster.machine_config import MachineConfig
 from plasmacloud.cluster.members import list_machines
+from plasmacloud.cluster.seen_level import forget_level
 from plasmacloud.cluster.supervisor.machine_state import running_supervisor
 from plasmacloud.cluster.systemd import UNIT, control, runs_here
 from plasmacloud.control.zone_records import ZONES
@@ -66,10 +67,14 @@ def stop_server(machine: MachineConfig) -> None:
 
 
 def archive_config(machine: MachineConfig, config: Path) -> None:
-    """Rename the configuration and certificates, so that the machine can join another cluster. Raises `ConfigError`."""
+    """Rename the configuration and certificates, so that the machine can join another cluster. Raises `ConfigError`.
+
+    The remembered release level goes first, because the next cluster may have a lower one.
+    """
     try:
+        forget_level(machine.run_dir)
         for place in (Path(machine.pki), config):
             if machine.pki and place.exists():
                 place.rename(place.with_name(f"{place.name}.left-{time.time_ns() // 10**9}"))
     except OSError as error:
-        raise ConfigError(f"cannot rename {error.filename}: {error.strerror}", hint="run it as root") from error
+        raise ConfigError(f"cannot remove {error.filename}: {error.strerror}", hint="run it as root") from error

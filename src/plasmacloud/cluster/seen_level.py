@@ -20,3 +20,8 @@ def record_level(run_dir: Path, level: int) -> None:
     """Remember a level unless a higher one is known. Raises `OSError`."""
     if level > read_seen_level(run_dir):
         write_durably(run_dir / _FILE, b"%d\n" % level, mode=0o644)
+
+
+def forget_level(run_dir: Path) -> None:
+    """Forget the level of a cluster that this machine has left. Raises `OSError`."""
+    (run_dir / _FILE).unlink(missing_ok=True)
