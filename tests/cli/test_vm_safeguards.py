@@ -68,13 +68,27 @@ def test_a_person_can_decline_a_change_that_renames_disks(kv, store, monkeypatch
         assert client.get(VMS + "old").first.value != record
 
 
-@pytest.mark.parametrize(("typed", "flags", "asks"), [(True, [], True), (True, ["--yes"], False), (False, [], False)])
-def test_a_person_is_asked_before_a_file_resets_what_it_omits(kv, wanted, monkeypatch, tmp_path, typed, flags, asks):
+@pytest.mark.parametrize(
+    ("typed", "flags", "answer", "is_reset"),
+    [
+        (True, [], "n", False),
+        (True, [], "y", True),
+        (True, ["--yes"], "n", True),
+        (False, [], "y", False),
+        (False, ["--yes"], "n", True),
+    ],
+)
+def test_a_file_resets_what_it_omits_only_with_consent(
+    kv, wanted, monkeypatch, tmp_path, typed, flags, answer, is_reset
+):
     monkeypatch.setattr("plasmacloud.cli.common.confirmation.seems_typed", lambda: typed)
-    (file := tmp_path / "vms.toml").write_text('[vm.web]\nimage = "ticker"\nrunning = false\n')
-    result = kv("vm", "apply", file, *flags, input="n\n")
-    assert ("the file omits: after of web. Continue?" in result.stderr) == asks
-    assert kv.json("vm", "show", "web")["after"] == (["db"] if asks else []), result.stderr
+    text = '[vm.test]\nimage = "ticker"\nrunning = false\npriority = 7\n[vm.web]\nimage = "ticker"\nrunning = false\n'
+    (file := tmp_path / "vms.toml").write_text(text)
+    assert [step["resets"] for step in kv.json("vm", "apply", file, "--dry-run")] == [[], ["after"]]
+    result = kv("vm", "apply", file, *flags, input=f"{answer}\n")
+    assert ("omits: after of web" in result.stderr, result.exit_code == 0) == (not flags, is_reset), result.stderr
+    now = kv.json("vm", "show", "web")["after"], kv.json("vm", "show", "test")["priority"]
+    assert now == (([], 7) if is_reset else (["db"], 0))
 
 
 @pytest.mark.usefixtures("wanted")

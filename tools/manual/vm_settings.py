@@ -15,6 +15,7 @@ You configure a VM with the flags of `plasma vm create` and `plasma vm set`, in 
 
 "If omitted" says what happens to an existing VM whose spec file or PUT leaves the key out. `plasma vm set`, a PATCH and
 the console change only what you give them.
+`plasma vm apply` [resets a key only with your consent](vms.md#spec-files).
 
 """
 

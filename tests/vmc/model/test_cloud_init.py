@@ -2,11 +2,14 @@
 
 import json
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 from running_plane import Plasma, RunningPlane
 
 from plasmacloud.base.errors import ConfigError, ExitCode
+from plasmacloud.cli.common.cloud.interface import Cloud
+from plasmacloud.cli.common.cloud.transport import ApiRefused
 from plasmacloud.vmc.model.cloud_init import MAX_BYTES, digest, files_of, read_seed
 from plasmacloud.vmc.model.records import SEEDS, CloudInit, decode_record
 from plasmacloud.vmc.model.user_data import seed_warnings
@@ -124,3 +127,25 @@ def test_the_guest_gets_user_data_without_a_byte_order_mark():
 def test_user_data_that_cancels_a_key_causes_a_warning(config, user, cancels):
     seed = CloudInit(user_data=f"#cloud-config\n{config}\n", ssh_keys=("key",), user=user)
     assert any(seed_warnings(seed, "web")) == cancels
+
+
+def test_a_spec_file_drops_no_stored_cloud_init_data_that_it_omits(plane, plasma, tmp_path, monkeypatch):
+    def apply(setting, *flags):
+        (file := tmp_path / "shop.toml").write_text(f'[vm.web1]\nimage = "ticker"\nrunning = false\n{setting}\n')
+        return plasma("vm", "apply", str(file), *flags)
+
+    def stored():
+        return decode_record(plane.do(lambda plane: plane.client.get(SEEDS + "web1")).first.value, CloudInit)
+
+    (tmp_path / "web.yaml").write_text(USER_DATA)
+    old, new = ("ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAI" + letter * 43 for letter in "AB")
+    for key in (old, new):
+        assert apply(f'ssh-keys = ["{key}"]').exit_code == ExitCode.OK
+    refused = apply('cloud-init = "web.yaml"')
+    assert (refused.exit_code, "omits: ssh-keys of web1" in refused.stderr) == (ExitCode.NOT_EXECUTED, True)
+    assert stored() == CloudInit(user_data="", ssh_keys=(new,))
+    assert apply('cloud-init = "web.yaml"', "--yes").exit_code == ExitCode.OK
+    assert "omits: cloud-init of web1" in apply(f'ssh-keys = ["{new}"]').stderr
+    monkeypatch.setattr(Cloud, "cloud_init", AsyncMock(side_effect=ApiRefused("forbidden", "forbidden", None)))
+    assert "omits: cloud-init, guest-user, guest-password of web1" in apply(f'ssh-keys = ["{new}"]').stderr
+    assert stored() == CloudInit(user_data=USER_DATA)

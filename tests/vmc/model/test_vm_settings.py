@@ -66,6 +66,7 @@ def test_an_exported_vm_is_read_back_without_differences():
         ("", ["cpus", "memory"]),
         ("cpus = 1\ntpm = false", ["memory"]),
         ("disks.data = {}\nnics = {}", ["cpus", "memory", "disks.data.bus", "disks.logs", "nics.nic1"]),
+        ("disks.data = {bus = 'scsi', class = 'nvme'}", ["cpus", "memory", "disks.logs"]),
         ("nics.nic1.network = 'bridge:br1'", ["cpus", "memory", "nics.nic1.vlan"]),
     ],
 )
@@ -120,4 +121,4 @@ def test_new_user_data_in_a_file_is_reported_to_reset_stored_keys(tmp_path):
     described = read_descriptions("[vm.a]\nimage = 'debian'\ncloud-init = 'web.yaml'", str(tmp_path / "f.toml"))
     for stored, dropped in (("", []), ("digest", ["ssh-keys"])):
         changes = described["a"].differences(VmSpec(name="a", uuid="u", image="debian", cloud_init=stored))
-        assert described.dropped_cloud_init("a", changes)[:1] == dropped
+        assert described.omitted_cloud_init("a", changes)[:1] == dropped

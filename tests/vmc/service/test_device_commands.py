@@ -77,7 +77,9 @@ def test_repeated_flags_give_several_devices_that_survive_export_and_apply(
     file.write_text(exported)
     assert ok(plasma, "apply", str(file)) == "db: is as described\n"
     file.write_text(exported.replace("disk1 =", "data =").replace('disk = "1GiB"', 'disk = "5GiB"'))
-    assert "data(2" in ok(plasma, "apply", str(file))
+    assert "omits: disks.disk1 of db" in refused(plasma, "apply", str(file))
+    assert ok(plasma, "export") == exported
+    assert "data(2" in ok(plasma, "apply", str(file), "--yes")
     listed = json.loads(ok(plasma, "disk list db -o json"))
     assert [(it["name"], it["size_bytes"] >> 30, it["state"]) for it in listed] == [
         ("root", 5, "attached"),

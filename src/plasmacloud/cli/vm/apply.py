@@ -9,7 +9,7 @@ from plasmacloud.base.files.text_file import read_text_file
 from plasmacloud.base.units import format_size
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
-from plasmacloud.cli.common.confirmation import confirm, should_ask, yes_option
+from plasmacloud.cli.common.confirmation import confirm, should_ask
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, safe
 from plasmacloud.cli.vm.progress import warn_of_risk
@@ -18,6 +18,9 @@ if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud
     from plasmacloud.vmc.model.settings import WantedDisk, WantedNic
     from plasmacloud.vmc.service.apply import Step
+
+_Resets = dict[str, list[str]]
+"""The keys of each VM that change only because the file omits them."""
 
 
 @click.command(
@@ -29,7 +32,7 @@ if TYPE_CHECKING:
 )
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, allow_dash=True, path_type=Path))
 @click.option("--dry-run", is_flag=True, help="Only show what would be done.")
-@yes_option
+@click.option("--yes", is_flag=True, help="Reset the settings that FILE omits, without asking.")
 @project_command()
 def apply(settings: CloudSettings, file: Path, dry_run: bool, yes: bool) -> None:
     """Create the VMs that FILE describes, and update existing VMs that differ from it.
@@ -62,47 +65,69 @@ def apply(settings: CloudSettings, file: Path, dry_run: bool, yes: bool) -> None
         nics.nic1 = { network = "bridge:br0", vlan = 20 }
 
     Each comment begins with the default value. The manual's page "VM settings" has all keys. Nothing is changed
-    unless the whole file is acceptable. Some keys, such as memory, are reset to their defaults if the file omits them;
-    the command names each reset, also with --dry-run, and at a terminal it asks first.
+    unless the whole file is acceptable. Omitting a key such as memory, or one of several disks, would reset it. The
+    command then asks at a terminal, and refuses in a script unless you pass --yes. --dry-run names each reset.
     """
     from plasmacloud.vmc.service.apply import Action, plan
     from plasmacloud.vmc.service.spec_file import read_descriptions
+    from plasmacloud.vmc.service.vms import VmError
 
     in_file = read_descriptions(read_text_file(file), "stdin" if str(file) == "-" else str(file))
     described = {settings.qualify(name): wanted for name, wanted in in_file.items()}
     names_in_file = {settings.qualify(name): name for name in in_file}
 
-    def resets(step: "Step") -> list[str]:
-        return in_file.resets(names_in_file[step.vm], step.changes)
+    async def prepare(cloud: "Cloud") -> "tuple[list[Step], _Resets]":
+        steps, resets = list(plan(described, await cloud.inventory())), {}
+        for step in steps:
+            name = names_in_file[step.vm]
+            resets[step.vm] = in_file.resets(name, step.changes)
+            if omitted := in_file.omitted_cloud_init(name, step.changes):
+                resets[step.vm] += await _stored_among(omitted, cloud, step.vm)
+        return steps, resets
 
-    async def omissions(cloud: "Cloud") -> str:
-        steps = plan(described, await cloud.inventory())
-        lost = {it.vm: resets(it) + in_file.dropped_cloud_init(names_in_file[it.vm], it.changes) for it in steps}
-        return "; ".join(f"{', '.join(keys)} of {vm}" for vm, keys in lost.items() if keys)
-
-    async def work(cloud: "Cloud") -> "list[Step]":
-        steps = list(plan(described, await cloud.inventory()))
+    async def work(cloud: "Cloud") -> "tuple[list[Step], _Resets]":
+        steps, resets = await prepare(cloud)
+        if not (yes or dry_run) and (omitted := _listed(resets)) not in ("", confirmed):
+            raise VmError(
+                f"nothing was changed, because the file would reset settings that it omits: {omitted}",
+                hint="add them to the file (`plasma vm export` prints them), or pass --yes to reset them",
+            )
         await cloud.check_steps(steps, errors.say)
         for step in steps:
-            if keys := resets(step):
+            if keys := resets[step.vm]:
                 verb = "would reset" if dry_run else "resetting"
                 errors.say(f"{step.vm}: {verb} {safe(', '.join(keys))}, which the file omits")
-            if keys := in_file.dropped_cloud_init(names_in_file[step.vm], step.changes):
-                errors.say(f"{step.vm}: the file replaces all cloud-init data, and resets any stored {', '.join(keys)}")
             if not dry_run:
                 await cloud.apply_step(step)
             if settings.output == "table":
                 click.echo(_in_words(step, dry_run=dry_run))
         if not dry_run and any(step.action is not Action.NOTHING for step in steps):
             await warn_of_risk(cloud)
-        return steps
+        return steps, resets
 
-    if not dry_run and should_ask(yes=yes) and (omitted := settings.run(omissions)):
-        confirm(safe(f"This resets the settings that the file omits: {omitted}. Continue?"))
+    confirmed = ""
+    if not dry_run and should_ask(yes=yes) and (confirmed := _listed(settings.run(prepare)[1])):
+        confirm(f"This resets the settings that the file omits: {confirmed}. Continue?")
     settings.share_reads()
-    steps = settings.run(work)
+    steps, resets = settings.run(work)
     if settings.output != "table":
-        emit([_plain(step) | {"resets": resets(step)} for step in steps], settings.output)
+        emit([_plain(step) | {"resets": resets[step.vm]} for step in steps], settings.output)
+
+
+async def _stored_among(keys: list[str], cloud: "Cloud", vm: str) -> list[str]:
+    """Return those cloud-init keys for which the VM has a value, or all if the user cannot read its data."""
+    from plasmacloud.cli.common.cloud.transport import ApiRefused
+    from plasmacloud.vmc.service.spec_file import keys_of_seed
+
+    try:
+        stored = keys_of_seed(await cloud.cloud_init(vm))
+    except ApiRefused:
+        return keys
+    return [key for key in keys if key in stored]
+
+
+def _listed(resets: _Resets) -> str:
+    return safe("; ".join(f"{', '.join(keys)} of {vm}" for vm, keys in resets.items() if keys))
 
 
 def _in_words(step: "Step", *, dry_run: bool) -> str:

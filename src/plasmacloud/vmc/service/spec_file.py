@@ -25,7 +25,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.documents import load_yaml
 from plasmacloud.base.files.toml_file import parse_toml
 from plasmacloud.base.validation import InvalidValue, convert
-from plasmacloud.vmc.model.cloud_init import check_size, read_seed, read_ssh_keys
+from plasmacloud.vmc.model.cloud_init import check_size, has_other_files, read_seed, read_ssh_keys
 from plasmacloud.vmc.model.cloud_init_options import CLOUD_INIT_OPTIONS, CloudInitOptions, with_options
 from plasmacloud.vmc.model.declarations import DeclaredSetting, Unit, unwrap
 from plasmacloud.vmc.model.devices import Bus
@@ -65,6 +65,8 @@ DescribedVm: Final = msgspec.defstruct(
 )
 """A VM as described in a file. Quantities are strings such as ``4GiB``, and paths are relative to the file."""
 _TABLES: Final[Mapping[str, type[msgspec.Struct]]] = {"disks": DescribedDisk, "nics": WantedNic}
+_DISK_KEYS: Final = {"size_bytes": "size", "drive_class": "class"}
+"""The fields of `WantedDisk` that have another name in a file."""
 
 
 class Descriptions(dict[str, WantedVm]):
@@ -85,8 +87,8 @@ class Descriptions(dict[str, WantedVm]):
                 keys.append(key)
         return keys
 
-    def dropped_cloud_init(self, name: str, changes: Mapping[str, tuple[Any, Any]]) -> list[str]:
-        """Return the omitted keys whose stored values, which clients cannot read, go with replaced cloud-init data."""
+    def omitted_cloud_init(self, name: str, changes: Mapping[str, tuple[Any, Any]]) -> list[str]:
+        """Return the omitted keys whose stored values, if there are any, go with replaced cloud-init data."""
         is_replaced = "cloud_init" in changes and changes["cloud_init"][0]
         keys = (SETTINGS[field].key for field in ("cloud_init", *CLOUD_INIT_OPTIONS))
         return [key for key in keys if is_replaced and key not in self._tables[name]]
@@ -96,7 +98,7 @@ def _device_resets(table: Mapping[str, Any], before: Mapping[str, Any], after: M
     for name, device in before.items():
         if name in table:
             for key, value in msgspec.structs.asdict(device).items():
-                if key.removesuffix(Unit.BYTES.value) not in table[name] and value != getattr(after[name], key):
+                if _DISK_KEYS.get(key, key) not in table[name] and value != getattr(after[name], key):
                     yield f"{name}.{key}"
         elif after.get(name) != device:
             yield name
@@ -166,6 +168,12 @@ def describe_seed(seed: CloudInit, directory: Path) -> dict[str, Any]:
         "guest_password": seed.password_hash,
     }
     return {SETTINGS[field].key: value for field, value in values.items() if value}
+
+
+def keys_of_seed(seed: CloudInit) -> set[str]:
+    """Return the keys that a file needs in order to describe this cloud-init data."""
+    has_files = has_other_files(seed, CloudInit(user_data=""))
+    return {key for key in describe_seed(seed, Path()) if has_files or key != SETTINGS["cloud_init"].key}
 
 
 def _is_yaml(file: str) -> bool:

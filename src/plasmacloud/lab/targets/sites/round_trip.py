@@ -12,7 +12,7 @@ from plasmacloud.guests import scribe, uefi_ticker
 from plasmacloud.lab.targets.sites.rig import Site
 from plasmacloud.lab.targets.sites.vm_steps import VmSitesRig
 
-_SCRIBE: Final = {"image": "scribe", "memory": "16MiB"}
+_SCRIBE: Final = {"image": "scribe", "memory": "16MiB", "running": True}
 _UEFI: Final = {"image": "installed", "running": False, "firmware": "uefi", "tpm": True}
 
 

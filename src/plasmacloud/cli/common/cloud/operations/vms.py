@@ -5,7 +5,7 @@ from typing import Final
 
 from plasmacloud.cli.common.cloud.operations.base import CloudAccess, Power, Say, VmResponse
 from plasmacloud.identity.api_paths import at
-from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.records import CloudInit, VmSpec
 from plasmacloud.vmc.model.settings import WantedNic
 from plasmacloud.vmc.service.apply import Action, Step
 from plasmacloud.vmc.service.requests.vm_requests import DiskPatch, ImportResult, NewDisk, VmChange
@@ -71,6 +71,9 @@ class VmOperations(CloudAccess):
             "PATCH", at("vms", vm), VmChange, self._api.settings_body(patch), repeatable=True
         )
         return await self._stored(response, warn)
+
+    async def cloud_init(self, vm: str) -> CloudInit:
+        return await self._api.get(at("vms", vm, "cloud-init"), CloudInit)
 
     async def check_steps(self, steps: list[Step], warn: Say) -> None:
         """Refuse all steps of `plasma vm apply` if the cluster would refuse one."""
