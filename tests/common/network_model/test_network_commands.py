@@ -272,6 +272,17 @@ def test_networks_are_managed_through_the_http_api(store, tmp_path):
         store.servers.pop("api").stop()
 
 
+def test_a_file_that_omits_a_member_does_not_take_it_out_of_its_last_group(store, tmp_path):
+    shop = tmp_path / "shop.toml"
+    run_network(store, "group set web --member web2 --no-wait")
+    assert "omits web2 from the security group web" in run_network(store, f"apply {shop} --no-wait", code=3)
+    assert "web2" in run_network(store, "export")
+    run_network(store, "group create other --member web2 --no-wait")
+    assert "group web" in run_network(store, f"apply {shop} --no-wait")
+    run_network(store, f"apply {shop} --prune --no-wait")
+    assert "web2" not in run_network(store, "export")
+
+
 def test_an_unfiltered_floating_address_may_stay_but_not_reach_a_further_vm():
     before = Topology(port={"vip": Port("lan", members=("a",))}, floating={"www": FloatingAddress("192.0.2.20", "vip")})
     check_exposure(before, before)

@@ -1,6 +1,7 @@
 """`plasma network`: manage VM networks and their routers, security groups and load balancers."""
 
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
@@ -11,6 +12,9 @@ from plasmacloud.cli.common.options import FILE, option
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.network.changes import Edit, carry_out, changes_networks, read_networks
 from plasmacloud.cli.network.resources import KINDS, commands_of, group_of, show_kinds
+
+if TYPE_CHECKING:
+    from plasmacloud.common.network_model.topology import Topology
 
 
 @click.group(
@@ -80,6 +84,7 @@ def show(settings: CloudSettings, name: str) -> None:
 @changes_networks
 def apply(settings: CloudSettings, file: Path, *, prune: bool) -> Edit:
     """Apply a TOML topology file atomically. `export` shows the file format."""
+    from plasmacloud.common.network_model.exposure import check_members_kept
     from plasmacloud.common.network_model.topology_file import read_topology
 
     described = read_topology(file)
@@ -89,7 +94,15 @@ def apply(settings: CloudSettings, file: Path, *, prune: bool) -> Edit:
             hint="check the file; to remove resources, use their delete commands",
         )
     project = settings.project or "default"
-    return lambda now: now.replacing(described, project) if prune else now.with_all(described.qualified(project))
+
+    def edit(now: "Topology") -> "Topology":
+        if prune:
+            return now.replacing(described, project)
+        wanted = now.with_all(described.qualified(project))
+        check_members_kept(now, wanted)
+        return wanted
+
+    return edit
 
 
 @network.command(epilog=examples("plasma network export > shop.toml"))
