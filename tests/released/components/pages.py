@@ -7,7 +7,7 @@ selects a VM by name. The destination's path is part of its record, so a link wi
 import subprocess
 import time
 
-from user_machine import Wrong, wait_for
+from user_machine import OPEN_S, Wrong, wait_for
 
 from plasmacloud.vmc.qemu_programs import find_qemu
 
@@ -42,19 +42,21 @@ def digest(*changes):
 
 
 def write(cloud, vm, change):
-    export = cloud.json("vm", "show", vm)["export"]
+    export, qemu = cloud.json("vm", "show", vm)["export"], find_qemu()
     for offset, data in change.items():
         command = f"write -s {cloud.file('written.raw', data)} {offset} {len(data)}"
         subprocess.run(
             [
-                find_qemu().img.with_name("qemu-io"),
+                qemu.img.with_name("qemu-io"),
                 "-f",
                 "raw",
                 "-c",
                 command,
                 f"nbd://{export['address']}/{export['name']}.data",
             ],
+            env=qemu.full_environment(),
             check=True,
+            timeout=OPEN_S,
             capture_output=True,
         )
 
