@@ -134,7 +134,7 @@ def state():
 
 vms, tap, states = pathlib.Path(sys.argv[1]), "plasma-0b4ba9f0", []
 iproute("ip", "link", "add", "br0", "type", "bridge")
-create_nic_tap(vms, "web", "0b4ba9f0", Nic(slot=0, network="bridge:br0"), TapMode(queues=2), drops_tags=False)
+create_nic_tap(vms, "web", "0b4ba9f0", Nic(slot=0, network="bridge:br0"), TapMode(queues=2))
 for limit_mbit in (8, 16, 0, 0, 8):
     limit_tap(tap, limit_mbit)
     states.append(state())
@@ -153,7 +153,8 @@ def test_the_limit_of_a_tap_is_changed_lifted_and_removed_with_it(tmp_path):
 
 SEND_TAGGED_FRAMES = """
 import json, os, pathlib, select, sys
-from plasmacloud.vmc.host.agent.bridge_nics import create_tap, tap_features
+from plasmacloud.vmc.host.agent.bridge_nics import create_tap, migrated_tap_features, tap_features
+from plasmacloud.vmc.model.devices import TapFeatures
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.network.bridges import iproute, open_tap
 from plasmacloud.vmc.network.tap_limits import limit_tap
@@ -169,7 +170,8 @@ def passes(sender, receiver, tag):
 
 def attach(name, uuid):
     spec = VmSpec(name=name, uuid=uuid * 32, image="x", segment="bridge:br0")
-    create_tap(pathlib.Path(sys.argv[1]), spec, tap_features(spec, "tcg"))
+    features = tap_features(spec, "tcg") if sys.argv[2] == "boot" else migrated_tap_features(TapFeatures())
+    create_tap(pathlib.Path(sys.argv[1]), spec, features)
     return open_tap(f"plasma-{uuid * 8}")
 
 os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])  # One CPU keeps the frames in order.
@@ -189,9 +191,10 @@ print(json.dumps([any(seen), passes(other, trunk, "8100 0078")]))
 
 
 @needs_taps
-def test_only_guests_of_the_default_project_exchange_tagged_frames_whatever_their_limit(tmp_path):
+@pytest.mark.parametrize("arrival", ["boot", "migration from a host without the filter"])
+def test_only_guests_of_the_default_project_exchange_tagged_frames_whatever_their_limit(tmp_path, arrival):
     require_namespaces()
-    argv = ["unshare", "--map-root-user", "--net", sys.executable, "-c", SEND_TAGGED_FRAMES, tmp_path]
+    argv = ["unshare", "--map-root-user", "--net", sys.executable, "-c", SEND_TAGGED_FRAMES, tmp_path, arrival]
     assert json.loads(subprocess.check_output(argv, timeout=DEADLINE_S)) == [False, True]
 
 

@@ -172,7 +172,6 @@ class TapFeatures(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
     vhost: bool = False  # the kernel moves the packets, through vhost-net
     ovn_offloads: bool = False  # OVN uses the kernel datapath, which accepts unsegmented frames without checksums
-    drops_tags: bool = False  # a NIC on a bridge without a VLAN of its own reaches no tagged VLAN
 
 
 class Plugged(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.common.network_model.nics import is_on_ovn
+from plasmacloud.identity.projects import project_of
 from plasmacloud.identity.records import DEFAULT_PROJECT
 from plasmacloud.vmc.host.data_dir import file_stem
 from plasmacloud.vmc.host.qemu.nic_options import TapMode, tap_mode
@@ -30,11 +31,10 @@ _SLOT = re.compile(r"\.nic\d$")
 
 def tap_features(spec: VmSpec, accelerator: str) -> TapFeatures:
     """Return what this host offers to the NICs of a guest that boots on it."""
-    drops_tags = spec.project != DEFAULT_PROJECT  # Other projects are granted each VLAN separately.
     if spec.hardware < FIRST_FOR_SERVERS:
-        return TapFeatures(drops_tags=drops_tags)
+        return TapFeatures()
     ovn_offloads = is_on_ovn(spec.segment) and has_kernel_datapath()
-    return TapFeatures(vhost=accelerator == "kvm" and _has_vhost(), ovn_offloads=ovn_offloads, drops_tags=drops_tags)
+    return TapFeatures(vhost=accelerator == "kvm" and _has_vhost(), ovn_offloads=ovn_offloads)
 
 
 def migrated_tap_features(source: TapFeatures) -> TapFeatures:
@@ -58,11 +58,10 @@ def _has_vhost() -> bool:
 def create_tap(vms: Path, spec: VmSpec, features: TapFeatures) -> None:
     """Create the TAP interfaces of all the VM's NICs. ``vms`` holds the markers. Raises `ConfigError`."""
     for nic in nics_of(spec):
-        mode = tap_mode(nic, spec.hardware, spec.cpus, features)
-        create_nic_tap(vms, spec.name, spec.uuid, nic, mode, drops_tags=features.drops_tags)
+        create_nic_tap(vms, spec.name, spec.uuid, nic, tap_mode(nic, spec.hardware, spec.cpus, features))
 
 
-def create_nic_tap(vms: Path, vm: str, uuid: str, nic: Nic, mode: TapMode, *, drops_tags: bool) -> None:
+def create_nic_tap(vms: Path, vm: str, uuid: str, nic: Nic, mode: TapMode) -> None:
     """Create a NIC's TAP interface if it is on a bridge or OVN. Raises `ConfigError`."""
     if bridge_of(nic.network) or is_on_ovn(nic.network):
         tap = tap_name(uuid, nic.network, nic.slot)
@@ -73,7 +72,7 @@ def create_nic_tap(vms: Path, vm: str, uuid: str, nic: Nic, mode: TapMode, *, dr
             add_vlan_tap(tap, bridge_of(nic.network), nic.vlan, multiqueue=mode.queues > 1)
         else:
             add_tap(tap, bridge_of(nic.network), multiqueue=mode.queues > 1)
-            if drops_tags and bridge_of(nic.network):
+            if bridge_of(nic.network) and project_of(vm) != DEFAULT_PROJECT:  # It is granted each VLAN separately.
                 drop_tagged_frames(tap)
 
 

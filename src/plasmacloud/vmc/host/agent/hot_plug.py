@@ -318,9 +318,8 @@ class _Pass:
         if wanted is not None:
             board = self._plugged.of(guest).board
             cpus = board.boot.cpus if board else len(await self._monitor.execute("query-cpus-fast"))
-            taps = self._plugged.of(guest).taps
-            mode = tap_mode(wanted, running_hardware(guest), cpus, taps)
-            create_nic_tap(self._vms, guest.vm, guest.uuid, wanted, mode, drops_tags=taps.drops_tags)
+            mode = tap_mode(wanted, running_hardware(guest), cpus, self._plugged.of(guest).taps)
+            create_nic_tap(self._vms, guest.vm, guest.uuid, wanted, mode)
             await self._monitor.execute("netdev_add", {"id": f"net{slot}", **await self._backend(wanted, mode)})
             await self._monitor.execute("device_add", nic_device(wanted, guest.uuid, mode))
             log.info("plugged in a NIC", vm=guest.vm, nic=name, network=wanted.network)
