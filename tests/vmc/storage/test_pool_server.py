@@ -3,6 +3,9 @@
 import asyncio
 import fcntl
 import json
+import os
+import signal
+import sys
 from collections.abc import Awaitable, Callable
 
 import pytest
@@ -14,7 +17,7 @@ from plasmacloud.guests import ticker
 from plasmacloud.vmc.model.records import COPIES, EXPORTS, POOLS, Phase, decode_record
 from plasmacloud.vmc.model.storage_records import PoolRecord
 from support.cli import PLASMA
-from support.wait import DEADLINE_S, wait_until_async
+from support.wait import DEADLINE_S, wait_until, wait_until_async
 
 
 def test_a_disk_is_created_fenced_and_deleted(store, tmp_path):
@@ -176,6 +179,35 @@ def test_invalid_flags_are_refused(tmp_path, flags, said):
     assert server.wait(DEADLINE_S) == 6
     assert said in (tmp_path / "log").read_text()
     assert not (tmp_path / "pool").exists()
+
+
+WITH_A_SLOW_FETCH = """
+import asyncio, pathlib, runpy, sys
+from plasmacloud.vmc.storage.builtin.images.catalog import ImageCatalog
+
+ImageCatalog.follow = lambda _, slow=pathlib.Path(sys.argv.pop(1)): asyncio.to_thread(slow.read_bytes)
+runpy.run_module("plasmacloud", run_name="__main__")
+"""
+
+
+def test_a_stopped_server_keeps_its_directory_locked_while_a_cancelled_copy_may_still_write(store, tmp_path):
+    os.mkfifo(slow := tmp_path / "slow")
+    argv = [sys.executable, "-c", WITH_A_SLOW_FETCH, str(slow), "pool", "serve", "--endpoints", store]
+    argv += ["--data-dir", str(tmp_path / "pool"), "--listen", f"127.0.0.1:{free_ports(1)[0]}"]
+    server = ManagedProcess("pool", argv, log_path=(log := tmp_path / "log"))
+    server.start()
+    try:
+        wait_until(lambda: "serving disks" in log.read_text(), explain=log.read_text)
+        server.signal(signal.SIGTERM)
+        wait_until(lambda: " stopped" in log.read_text(), explain=log.read_text)
+        with (tmp_path / "pool" / "lock").open() as lock:
+            with pytest.raises(BlockingIOError):
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            os.close(os.open(slow, os.O_WRONLY | os.O_NONBLOCK))
+            assert server.wait(DEADLINE_S) == 0
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    finally:
+        server.kill()
 
 
 def test_a_host_with_many_vms_is_fenced_at_once(store, tmp_path):

@@ -158,7 +158,9 @@ async def _verify_and_serve(config: PoolConfig, client: Client, spawner: Spawner
 async def _serve(config: PoolConfig, client: Client, qemu: Qemu, spawner: Spawner | None) -> None:
     own = DiskServer(name="", pool=config.name, address=str(config.advertise), host=config.host)
     files = await take_directory(client, config.data_dir, own) if config.shared else PoolDirectory(config.data_dir)
-    with contextlib.closing(files), contextlib.ExitStack() as stack:
+    # Only the exit of the process unlocks the directory. The threads of cancelled tasks may write until then, and
+    # could, for example, record the progress of a copy that the next server has already rewound.
+    with contextlib.ExitStack() as stack:
         private = Path(stack.enter_context(tempfile.TemporaryDirectory())) if config.shared else files.directory
         credentials = None if config.files is None else TlsCredentials(config.files, private / "tls")
         tls = PoolTls(credentials, required=config.tls)
