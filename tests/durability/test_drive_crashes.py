@@ -10,11 +10,11 @@ from replica_rig import OPEN, write
 
 from plasmacloud.vmc.storage.builtin.drives import bookmarks, move
 from plasmacloud.vmc.storage.builtin.engine.sidecar_copy import SidecarCopy
-from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
 from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile
 from plasmacloud.vmc.storage.builtin.files.links import Links, data_path, sidecar
 from plasmacloud.vmc.storage.builtin.replication import staged_resync
 from plasmacloud.vmc.storage.builtin.scrub.checksummer import move_sidecars
+from plasmacloud.vmc.storage.shared.block_crcs import block_crcs
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
 
 

@@ -12,7 +12,6 @@ from drive_rig import Server
 from plasmacloud.vmc.model.snapshots import new_snapshot_id
 from plasmacloud.vmc.service.snapshots import copies
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
-from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
 from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, crc_path
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles, UploadState
 from plasmacloud.vmc.storage.builtin.files.upload_link import is_taken, link_upload
@@ -20,6 +19,7 @@ from plasmacloud.vmc.storage.builtin.images.fetching import fetch_volume
 from plasmacloud.vmc.storage.builtin.integrity.stored_file import acceptance_path
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.builtin.snapshots.importing import _receive_volumes
+from plasmacloud.vmc.storage.shared.block_crcs import block_crcs
 from plasmacloud.vmc.storage.shared.images import pipeline, provisioning
 from plasmacloud.vmc.storage.shared.images.protocol import WriteExtents
 from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, FileSource

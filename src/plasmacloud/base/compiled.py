@@ -91,7 +91,7 @@ MODULES: Mapping[str, str] = {
     "plasmacloud.vmc.storage.builtin.engine.activity": "every system call on a VM disk",
     "plasmacloud.vmc.storage.builtin.engine.backlog": "every write to a VM disk",
     "plasmacloud.vmc.storage.builtin.engine.channel": "every TLS record of a VM disk",
-    "plasmacloud.vmc.storage.builtin.files.block_crcs": "every block that a guest reads or writes",
+    "plasmacloud.vmc.storage.shared.block_crcs": "every block that a guest reads or writes",
     "plasmacloud.vmc.storage.shared.chunks": "every write to a VM disk",
     "plasmacloud.vmc.storage.builtin.engine.connection": "parses and answers every NBD request",
     "plasmacloud.vmc.storage.builtin.engine.fairness": "every batch of writes and every flush",

@@ -36,6 +36,7 @@ from plasmacloud.vmc.service.vms import QuotaExceeded
 from plasmacloud.vmc.storage.rbd.data import snapshot_requests, snapshots, writing
 from plasmacloud.vmc.storage.rbd.data.library import read_library
 from plasmacloud.vmc.storage.rbd.health import CephHealth
+from plasmacloud.vmc.storage.shared.block_crcs import block_crcs
 from plasmacloud.vmc.storage.shared.ceph import librbd
 from plasmacloud.vmc.storage.shared.ceph.disk_record import Fenced, read_record
 from plasmacloud.vmc.storage.shared.ceph.librados import CephError
@@ -121,6 +122,7 @@ def test_a_pool_keeps_the_data_contract(run, kind, tmp_path):
     async def scenario(new_vm):
         vm = new_vm("web", {ROOT: SYSTEM}, image="system", disk_bytes=8 * MIB, volumes=DATA)
         await outlives_its_image(vm, (tmp_path / "qcow2").read_bytes())
+        await refuses_a_damaged_upload(vm)
         for clause in (rolls_back, backs_up_changes, restores_an_upload, captures_one_moment, enforces_quotas):
             await clause(vm)
         await makes_independent_copies(vm, new_vm)
@@ -173,6 +175,16 @@ async def backs_up_changes(vm):
         await vm.change(volumes=volumes)
         await vm.connect()
     assert ROOT in (await back_up()).incremental
+
+
+async def refuses_a_damaged_upload(vm):
+    block = b"m" * 4096
+    write = WriteExtents(volume="data", extents=((0, 4096), (8192, 4096)), crcs=(block_crcs(block),) * 2)
+    for damaged in (b"n" + block[1:], bytes(4096)):
+        content = SnapshotData({"data": MIB}, 8192, stream((write, block + damaged)), "move", "")
+        with pytest.raises(ImageRefused, match="at byte 8192 was damaged on its way"):
+            async with upload_snapshot((await servers(vm))[0], vm.spec, content):
+                pass
 
 
 async def restores_an_upload(vm):

@@ -17,8 +17,8 @@ from plasmacloud.vmc.storage.builtin.engine.recent_writes import Knowledge, new_
 from plasmacloud.vmc.storage.builtin.engine.volume_checksums import Fault
 from plasmacloud.vmc.storage.builtin.engine.volume_repair import read_local, recover_chunk, share_findings
 from plasmacloud.vmc.storage.builtin.files import drive_reads
-from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
 from plasmacloud.vmc.storage.builtin.files.old_checksums import OldChecksums
+from plasmacloud.vmc.storage.shared.block_crcs import block_crcs
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
 from plasmacloud.vmc.storage.shared.images.protocol import BadBlock
 from plasmacloud.vmc.storage.shared.nbd import wire

@@ -15,10 +15,10 @@ from plasmacloud.vmc.storage.builtin.engine import volume_checksums
 from plasmacloud.vmc.storage.builtin.engine.verdict import Trust
 from plasmacloud.vmc.storage.builtin.engine.volume_checksums import VolumeChecksums
 from plasmacloud.vmc.storage.builtin.files import damage_log
-from plasmacloud.vmc.storage.builtin.files.block_crcs import CONFLICT_CRC, LOST_CRC, ZERO_CRC, block_crcs
 from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, Header, crc_position
 from plasmacloud.vmc.storage.builtin.files.damage_log import DamageLog, Doubt
 from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
+from plasmacloud.vmc.storage.shared.block_crcs import CONFLICT_CRC, LOST_CRC, ZERO_CRC, block_crcs
 from plasmacloud.vmc.storage.shared.block_set import REGION_BLOCKS
 from plasmacloud.vmc.storage.shared.chunks import REGION_BYTES, REGION_CHUNKS, read_at
 

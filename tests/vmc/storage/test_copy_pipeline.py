@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from plasmacloud.base.files.uncached import DIRECT_BYTES, write_uncached
 from plasmacloud.vmc.storage.builtin.files import sharing_copy
-from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
 from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
+from plasmacloud.vmc.storage.shared.block_crcs import block_crcs
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
 from plasmacloud.vmc.storage.shared.images import pipeline
 from plasmacloud.vmc.storage.shared.images.importing import receive_writes

@@ -23,10 +23,10 @@ from plasmacloud.vmc.storage.builtin.drives import move
 from plasmacloud.vmc.storage.builtin.drives.mover import Mover
 from plasmacloud.vmc.storage.builtin.engine.sidecar_copy import SidecarCopy
 from plasmacloud.vmc.storage.builtin.files import health
-from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
 from plasmacloud.vmc.storage.builtin.files.drive_set import VolumeRequest
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
 from plasmacloud.vmc.storage.builtin.snapshots.manager import SnapshotManager
+from plasmacloud.vmc.storage.shared.block_crcs import block_crcs
 from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
 from support.wait import DEADLINE_S
 

@@ -16,12 +16,12 @@ from plasmacloud.vmc.service.snapshots.upload import content_of_disk, upload_sna
 from plasmacloud.vmc.storage.builtin.disk import moments
 from plasmacloud.vmc.storage.builtin.disk.disk_files import DiskFiles
 from plasmacloud.vmc.storage.builtin.files import sharing_copy
-from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
 from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, crc_path
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
 from plasmacloud.vmc.storage.builtin.processes.calls import Endpoint
 from plasmacloud.vmc.storage.builtin.processes.remote_disk import remote_moment
 from plasmacloud.vmc.storage.builtin.snapshots.importing import _receive_volumes
+from plasmacloud.vmc.storage.shared.block_crcs import block_crcs
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
 from plasmacloud.vmc.storage.shared.images import streams
 from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint, open_volumes

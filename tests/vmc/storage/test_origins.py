@@ -9,9 +9,9 @@ from awscrt.checksums import crc32c
 from replica_rig import BLOCK, BadSectors, Replicas, checksum, flip, write
 
 from plasmacloud.vmc.model.scrubs import Problem, ScrubSubject
-from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.builtin.scrub.origins import OriginRepairs, _lacking, find_originals
+from plasmacloud.vmc.storage.shared.block_crcs import block_crcs
 from plasmacloud.vmc.storage.shared.images.protocol import ListBadBlocks
 
 

@@ -23,11 +23,11 @@ from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
 from plasmacloud.vmc.storage.builtin.engine.link import Link, dial
 from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
 from plasmacloud.vmc.storage.builtin.engine.recent_writes import Knowledge, RecentWrites, Saved, new_point
-from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
 from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
 from plasmacloud.vmc.storage.builtin.replication import resync, staged_resync
 from plasmacloud.vmc.storage.builtin.replication.mirrors import Mirror
 from plasmacloud.vmc.storage.builtin.replication.resync import Progress, VolumeResync, finish
+from plasmacloud.vmc.storage.shared.block_crcs import block_crcs
 from plasmacloud.vmc.storage.shared.block_set import BlockSet
 from plasmacloud.vmc.storage.shared.chunks import REGION_BYTES, joined
 from plasmacloud.vmc.storage.shared.nbd import wire

@@ -15,7 +15,6 @@ from replica_rig import BLOCK, DATA, BadSectors, flip, write_old_digests
 from volume_files import SIZE
 
 from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
-from plasmacloud.vmc.storage.builtin.files.block_crcs import bad_blocks, block_crcs
 from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, crc_path
 from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
@@ -25,6 +24,7 @@ from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.builtin.scrub import checksummer
 from plasmacloud.vmc.storage.builtin.scrub.walks import walk_file
 from plasmacloud.vmc.storage.builtin.snapshots.follower import SnapshotFollower
+from plasmacloud.vmc.storage.shared.block_crcs import bad_blocks, block_crcs
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES, RUN_CHUNKS
 from plasmacloud.vmc.storage.shared.images import pipeline
 from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint

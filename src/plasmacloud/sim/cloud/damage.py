@@ -20,8 +20,8 @@ from plasmacloud.sim.cloud.storage_steps import choose_server, replicas
 from plasmacloud.sim.kernel.drive import PAGE_BYTES, Inode
 from plasmacloud.sim.runtime.disk import SECTOR_BYTES
 from plasmacloud.sim.violation import Violation
-from plasmacloud.vmc.storage.builtin.files.block_crcs import CRC_BYTES
 from plasmacloud.vmc.storage.builtin.files.crc_file import crc_position
+from plasmacloud.vmc.storage.shared.block_crcs import CRC_BYTES
 
 FLIPPED_BIT, BAD_SECTOR, FLIPPED_CRC = "a flipped bit", "a bad sector", "a flipped CRC"
 _AT_REST_S = 12.0

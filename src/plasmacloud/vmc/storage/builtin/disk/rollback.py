@@ -13,11 +13,11 @@ from plasmacloud.vmc.storage.builtin.engine.answer import ANSWER_S
 from plasmacloud.vmc.storage.builtin.engine.fingerprint import fingerprint
 from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
-from plasmacloud.vmc.storage.builtin.files.block_crcs import bad_blocks
 from plasmacloud.vmc.storage.builtin.files.crc_file import provenance_of
 from plasmacloud.vmc.storage.builtin.integrity.stored_file import StoredFile
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.builtin.replication.verification import mark_all
+from plasmacloud.vmc.storage.shared.block_crcs import bad_blocks
 from plasmacloud.vmc.storage.shared.block_set import BlockSet
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_CHUNKS, RUN_CHUNKS, Range, runs, sparse_parts
 from plasmacloud.vmc.storage.shared.images.protocol import DISK_CHANGED

@@ -3,7 +3,7 @@
 import hashlib
 
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
-from plasmacloud.vmc.storage.builtin.files.block_crcs import CRC_BYTES, crc_slice
+from plasmacloud.vmc.storage.shared.block_crcs import CRC_BYTES, crc_slice
 from plasmacloud.vmc.storage.shared.block_set import BlockSet
 from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, REGION_BYTES, runs
 

@@ -14,11 +14,11 @@ from plasmacloud.vmc.storage.builtin.engine.answer import Answer
 from plasmacloud.vmc.storage.builtin.engine.link import Link
 from plasmacloud.vmc.storage.builtin.engine.verdict import ChunkCopy, Trust
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
-from plasmacloud.vmc.storage.builtin.files.block_crcs import CHUNK_BLOCKS, CONFLICT_CRC, LOST_CRC, block_crcs, split
 from plasmacloud.vmc.storage.builtin.files.damage_log import Doubt
 from plasmacloud.vmc.storage.builtin.files.drive_reads import evict, read_blocks, read_uncached
 from plasmacloud.vmc.storage.builtin.files.provenance import Provenance
 from plasmacloud.vmc.storage.shared import reserve
+from plasmacloud.vmc.storage.shared.block_crcs import CHUNK_BLOCKS, CONFLICT_CRC, LOST_CRC, block_crcs, split
 from plasmacloud.vmc.storage.shared.chunks import (
     BLOCK_BYTES,
     CHUNK_BYTES,

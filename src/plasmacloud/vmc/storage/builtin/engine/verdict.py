@@ -6,9 +6,9 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.vmc.storage.builtin.files.block_crcs import CONFLICT_CRC, CRC_BYTES, ZERO_CRC, block_crcs, split
 from plasmacloud.vmc.storage.builtin.files.damage_log import Doubt
 from plasmacloud.vmc.storage.builtin.files.provenance import FLIPPED_BITS
+from plasmacloud.vmc.storage.shared.block_crcs import CONFLICT_CRC, CRC_BYTES, ZERO_CRC, block_crcs, split
 
 SECTOR_BYTES: Final = 512
 

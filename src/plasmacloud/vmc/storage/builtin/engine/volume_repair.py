@@ -23,8 +23,8 @@ from plasmacloud.vmc.storage.builtin.engine.link import Link
 from plasmacloud.vmc.storage.builtin.engine.verdict import ChunkCopy, Trust, best_versions, correct_blocks, is_original
 from plasmacloud.vmc.storage.builtin.engine.volume import REREADS, Volume, lost_data
 from plasmacloud.vmc.storage.builtin.engine.volume_checksums import Fault
-from plasmacloud.vmc.storage.builtin.files.block_crcs import CHUNK_BLOCKS, LOST_CRC, ZERO_CRC, block_crcs
 from plasmacloud.vmc.storage.builtin.files.damage_log import Doubt
+from plasmacloud.vmc.storage.shared.block_crcs import CHUNK_BLOCKS, LOST_CRC, ZERO_CRC, block_crcs
 from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, CHUNK_BYTES, REGION_CHUNKS, chunk_range
 from plasmacloud.vmc.storage.shared.nbd import wire
 

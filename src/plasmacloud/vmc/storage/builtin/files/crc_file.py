@@ -22,12 +22,12 @@ from typing import Final, TypeVar
 import msgspec
 
 from plasmacloud.vmc.model.scrubs import Problem
-from plasmacloud.vmc.storage.builtin.files.block_crcs import CHUNK_BLOCKS, CRC_BYTES, split
 from plasmacloud.vmc.storage.builtin.files.damage_log import Doubt
 from plasmacloud.vmc.storage.builtin.files.drive_reads import read_blocks, read_uncached
 from plasmacloud.vmc.storage.builtin.files.links import data_path
 from plasmacloud.vmc.storage.builtin.files.provenance import Provenance
 from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
+from plasmacloud.vmc.storage.shared.block_crcs import CHUNK_BLOCKS, CRC_BYTES, split
 from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, CHUNK_BYTES, REGION_BYTES, allocated_units, read_at
 
 _SLOT_BYTES: Final = 16 << 20

@@ -7,8 +7,8 @@ from typing import Final, NamedTuple
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.model.scrubs import DataDamage, Problem, ScrubSubject
-from plasmacloud.vmc.storage.builtin.files.block_crcs import CHUNK_BLOCKS
 from plasmacloud.vmc.storage.builtin.files.provenance import Derivation, Provenance
+from plasmacloud.vmc.storage.shared.block_crcs import CHUNK_BLOCKS
 from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, CHUNK_BYTES
 
 _MAX_LOGGED: Final = 100

@@ -12,9 +12,9 @@ from typing import Final
 import msgspec
 from awscrt.checksums import crc32c
 
-from plasmacloud.vmc.storage.builtin.files.block_crcs import CHUNK_BLOCKS, CRC_BYTES, LOST_CRC, block_crcs, crc_slice
 from plasmacloud.vmc.storage.builtin.files.crc_file import read_record
 from plasmacloud.vmc.storage.builtin.files.drive_reads import read_blocks
+from plasmacloud.vmc.storage.shared.block_crcs import CHUNK_BLOCKS, CRC_BYTES, LOST_CRC, block_crcs, crc_slice
 from plasmacloud.vmc.storage.shared.chunks import (
     BLOCK_BYTES,
     CHUNK_BYTES,

@@ -16,10 +16,10 @@ from plasmacloud.base.files.free_space import Fullness, measure
 from plasmacloud.base.files.sparse_files import clone_range
 from plasmacloud.base.files.uncached import DIRECT_BYTES, write_uncached
 from plasmacloud.vmc.model.scrubs import Problem
-from plasmacloud.vmc.storage.builtin.files.block_crcs import ZERO_CRC, bad_blocks, block_crcs
 from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, crc_path
 from plasmacloud.vmc.storage.builtin.files.provenance import Provenance
 from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
+from plasmacloud.vmc.storage.shared.block_crcs import ZERO_CRC, bad_blocks, block_crcs
 from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, is_zero, read_at, sparse_parts, write_at
 from plasmacloud.vmc.storage.shared.images.pipeline import Batch, InThread, Piece, store
 from plasmacloud.vmc.storage.shared.page_cache import DropBehind

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Final
 
 from plasmacloud.vmc.qemu_programs import find_qemu
-from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
 from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
+from plasmacloud.vmc.storage.shared.block_crcs import block_crcs
 from plasmacloud.vmc.storage.shared.chunks import is_zero
 from plasmacloud.vmc.storage.shared.images.formats import ImageError, recognise
 from plasmacloud.vmc.storage.shared.images.pipeline import Piece, read_steps

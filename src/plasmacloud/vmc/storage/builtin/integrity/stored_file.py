@@ -25,14 +25,6 @@ from plasmacloud.base.files.durable_file import sync_directory
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.model.scrubs import Problem, ScrubSubject
 from plasmacloud.vmc.storage.builtin.engine.link import ask_option
-from plasmacloud.vmc.storage.builtin.files.block_crcs import (
-    CHUNK_BLOCKS,
-    CRC_BYTES,
-    bad_blocks,
-    block_crcs,
-    crc_slice,
-    split,
-)
 from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, crc_path, crc_position
 from plasmacloud.vmc.storage.builtin.files.damage_log import DamageLog
 from plasmacloud.vmc.storage.builtin.files.drive_reads import read_blocks, read_uncached
@@ -40,6 +32,14 @@ from plasmacloud.vmc.storage.builtin.files.old_checksums import OldChecksums, ol
 from plasmacloud.vmc.storage.builtin.files.provenance import Provenance
 from plasmacloud.vmc.storage.builtin.files.sharing_copy import CACHED_BYTES, SharingCopy
 from plasmacloud.vmc.storage.builtin.files.upload_link import is_taken
+from plasmacloud.vmc.storage.shared.block_crcs import (
+    CHUNK_BLOCKS,
+    CRC_BYTES,
+    bad_blocks,
+    block_crcs,
+    crc_slice,
+    split,
+)
 from plasmacloud.vmc.storage.shared.chunks import (
     BLOCK_BYTES,
     CHUNK_BYTES,

@@ -16,7 +16,6 @@ import msgspec
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.durable_file import sync_directory, write_durably
 from plasmacloud.vmc.model.scrubs import ScrubSubject
-from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
 from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, crc_path
 from plasmacloud.vmc.storage.builtin.files.damage_log import DamageLog
 from plasmacloud.vmc.storage.builtin.files.old_checksums import OldChecksums, old_checksum_path
@@ -25,6 +24,7 @@ from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles, volume_of_file
 from plasmacloud.vmc.storage.builtin.files.upload_link import is_taken
 from plasmacloud.vmc.storage.builtin.integrity.stored_file import Question, StoredFile, acceptance_path
+from plasmacloud.vmc.storage.shared.block_crcs import block_crcs
 from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, Range, joined, read_at
 from plasmacloud.vmc.storage.shared.images.image_files import STORED, image_at, stored_images
 from plasmacloud.vmc.storage.shared.images.pipeline import Batch, Piece, read_steps

@@ -31,10 +31,10 @@ from plasmacloud.vmc.storage.builtin.engine.comparison import Evictor, prefetch
 from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup
 from plasmacloud.vmc.storage.builtin.engine.staging import Stage
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
-from plasmacloud.vmc.storage.builtin.files.block_crcs import CRC_BYTES, block_crcs
 from plasmacloud.vmc.storage.builtin.files.links import data_path
 from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
 from plasmacloud.vmc.storage.shared import reserve
+from plasmacloud.vmc.storage.shared.block_crcs import CRC_BYTES, block_crcs
 from plasmacloud.vmc.storage.shared.block_set import BlockSet, batches, pieces
 from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, Range, allocated_units, read_at, sparse_parts, write_at
 from plasmacloud.vmc.storage.shared.nbd import wire

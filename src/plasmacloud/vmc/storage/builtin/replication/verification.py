@@ -13,8 +13,8 @@ from plasmacloud.vmc.storage.builtin.engine.link import Link
 from plasmacloud.vmc.storage.builtin.engine.verdict import Trust
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
 from plasmacloud.vmc.storage.builtin.engine.volume_repair import read_local, read_secondaries, record_conflicts
-from plasmacloud.vmc.storage.builtin.files.block_crcs import CHUNK_BLOCKS
 from plasmacloud.vmc.storage.builtin.files.provenance import Choice, Provenance, choose
+from plasmacloud.vmc.storage.shared.block_crcs import CHUNK_BLOCKS
 from plasmacloud.vmc.storage.shared.block_set import pieces
 from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, CHUNK_BYTES, Range
 

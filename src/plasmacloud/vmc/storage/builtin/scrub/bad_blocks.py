@@ -15,10 +15,10 @@ from plasmacloud.vmc.storage.builtin.engine.arrivals import Arrivals
 from plasmacloud.vmc.storage.builtin.engine.link import Link
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
 from plasmacloud.vmc.storage.builtin.engine.volume_repair import read_local, read_secondaries
-from plasmacloud.vmc.storage.builtin.files.block_crcs import CHUNK_BLOCKS
 from plasmacloud.vmc.storage.builtin.files.provenance import Provenance
 from plasmacloud.vmc.storage.builtin.replication.verification import mark_all
 from plasmacloud.vmc.storage.builtin.scrub.disk_scrub import close_if_unused
+from plasmacloud.vmc.storage.shared.block_crcs import CHUNK_BLOCKS
 from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, joined
 from plasmacloud.vmc.storage.shared.images.protocol import DiskNotHere, ImageRefused
 from plasmacloud.vmc.storage.shared.workers import in_thread

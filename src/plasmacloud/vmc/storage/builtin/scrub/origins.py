@@ -30,11 +30,11 @@ from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle
 from plasmacloud.vmc.storage.builtin.engine.verdict import is_original
 from plasmacloud.vmc.storage.builtin.engine.volume_repair import read_local
-from plasmacloud.vmc.storage.builtin.files.block_crcs import CHUNK_BLOCKS, block_crcs
 from plasmacloud.vmc.storage.builtin.images.peers import Peers
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.builtin.scrub.bad_blocks import check_connected
 from plasmacloud.vmc.storage.builtin.scrub.disk_scrub import find_volume
+from plasmacloud.vmc.storage.shared.block_crcs import CHUNK_BLOCKS, block_crcs
 from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES
 from plasmacloud.vmc.storage.shared.images.connection import Connection
 from plasmacloud.vmc.storage.shared.images.protocol import ListBadBlocks

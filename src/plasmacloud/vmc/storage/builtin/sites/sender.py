@@ -23,7 +23,6 @@ from plasmacloud.vmc.model.bad_blocks import UNVERIFIED_ADVICE
 from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup
 from plasmacloud.vmc.storage.builtin.engine.moment import VolumeView
 from plasmacloud.vmc.storage.builtin.engine.pacing import yield_to_guests
-from plasmacloud.vmc.storage.builtin.files.block_crcs import CHUNK_BLOCKS, crc_slice
 from plasmacloud.vmc.storage.builtin.sites.parts import (
     Pages,
     Write,
@@ -37,6 +36,7 @@ from plasmacloud.vmc.storage.builtin.sites.parts import (
     written_since,
 )
 from plasmacloud.vmc.storage.shared import reserve
+from plasmacloud.vmc.storage.shared.block_crcs import CHUNK_BLOCKS, crc_slice
 from plasmacloud.vmc.storage.shared.block_set import BlockSet, pieces
 from plasmacloud.vmc.storage.shared.chunks import (
     BLOCK_BYTES,

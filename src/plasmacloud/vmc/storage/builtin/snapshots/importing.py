@@ -12,13 +12,13 @@ from pathlib import Path
 
 from plasmacloud.base.files.free_space import Fullness, measure
 from plasmacloud.vmc.model.storage_records import ROOT
-from plasmacloud.vmc.storage.builtin.files.block_crcs import CRC_BYTES, block_crcs
 from plasmacloud.vmc.storage.builtin.files.links import data_path
 from plasmacloud.vmc.storage.builtin.files.sharing_copy import CACHED_BYTES, SharingCopy
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles, UploadState
 from plasmacloud.vmc.storage.builtin.snapshots.follower import SnapshotFollower
+from plasmacloud.vmc.storage.shared.block_crcs import CRC_BYTES
 from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES
-from plasmacloud.vmc.storage.shared.images.importing import UPLOAD_IDLE_S, receive_writes
+from plasmacloud.vmc.storage.shared.images.importing import UPLOAD_IDLE_S, check_intact, receive_writes
 from plasmacloud.vmc.storage.shared.images.pipeline import Batch, Piece, store
 from plasmacloud.vmc.storage.shared.images.protocol import Answer, ImageRefused, ImportSnapshot, WriteExtents
 from plasmacloud.vmc.storage.shared.images.session import Session
@@ -150,9 +150,7 @@ async def _receive_volumes(
     bypasses_cache: bool = False,
 ) -> None:
     def write(piece: Piece) -> None:
-        if piece.crcs and block_crcs(piece.data) != piece.crcs:  # A move would go on to delete the intact original.
-            hint = "try again; if this recurs, check the memory of the machines and the network between them"
-            raise ImageRefused(f"the data at byte {piece.offset} was damaged on its way to the pool", hint=hint)
+        check_intact(piece)
         copies[piece.volume].write_piece(piece)
 
     def sync(_: Piece, written_bytes: int) -> None:

@@ -25,7 +25,7 @@ from plasmacloud.vmc.storage.shared.ceph.librbd import Image, create_image
 from plasmacloud.vmc.storage.shared.ceph.owned_images import open_owned
 from plasmacloud.vmc.storage.shared.chunks import sparse_parts
 from plasmacloud.vmc.storage.shared.disks.usage import Usage
-from plasmacloud.vmc.storage.shared.images.importing import UPLOAD_IDLE_S, receive_writes
+from plasmacloud.vmc.storage.shared.images.importing import UPLOAD_IDLE_S, check_intact, receive_writes
 from plasmacloud.vmc.storage.shared.images.pipeline import Batch
 from plasmacloud.vmc.storage.shared.images.protocol import (
     Answer,
@@ -161,6 +161,7 @@ class SnapshotRequests:
 
 def _write(image: Image, batch: Batch) -> None:
     for piece in batch:
+        check_intact(piece)
         for offset, _, data in sparse_parts(piece.offset, piece.data):
             if data is not None:
                 image.write(offset, data)

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from plasmacloud.vmc.qemu_programs import Qemu
+from plasmacloud.vmc.storage.shared.block_crcs import block_crcs
 from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES
 from plasmacloud.vmc.storage.shared.images.allowance import ImageAllowance
 from plasmacloud.vmc.storage.shared.images.boot_check import UnbootableImageError, check_bootable
@@ -82,13 +83,23 @@ async def receive_file(
 
 
 async def receive_writes(session: Session, sizes: Mapping[str, int], done_bytes: int = 0) -> AsyncIterator[Batch]:
-    """Accept an `ImportSnapshot`, and yield the pieces of each write before acknowledging it."""
+    """Accept an `ImportSnapshot`, and yield the pieces of each write before acknowledging it.
+
+    The caller passes each piece to `check_intact`, in the thread that writes it.
+    """
     await session.respond(Answer(done_bytes=done_bytes))
     while (write := await session.receive(WriteExtents, UPLOAD_IDLE_S)).extents:
         _check_write(write, sizes.get(write.volume, 0))
         extents = itertools.zip_longest(write.extents, write.crcs, fillvalue=b"")
         yield [Piece(write.volume, at, await session.receive_bytes(length), crcs) for (at, length), crcs in extents]
         await session.respond(Answer())
+
+
+def check_intact(piece: Piece) -> None:
+    """Refuse a received piece that differs from its CRCs, because a move would go on to delete the intact original."""
+    if piece.crcs and block_crcs(piece.data) != piece.crcs:
+        hint = "try again; if this recurs, check the memory of the machines and the network between them"
+        raise ImageRefused(f"the data at byte {piece.offset} was damaged on its way to the pool", hint=hint)
 
 
 def _check_write(write: WriteExtents, size_bytes: int) -> None:
