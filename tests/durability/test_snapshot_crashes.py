@@ -13,6 +13,7 @@ from plasmacloud.vmc.model.snapshots import new_snapshot_id
 from plasmacloud.vmc.service.snapshots import copies
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, crc_path
+from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles, UploadState
 from plasmacloud.vmc.storage.builtin.files.upload_link import is_taken, link_upload
 from plasmacloud.vmc.storage.builtin.images.fetching import fetch_volume
@@ -216,6 +217,24 @@ def test_a_fetch_continues_after_a_power_cut_with_what_is_durable(crashes, monke
         resume()
     crashes.verify(resume)
     assert fetched == reads
+
+
+def test_a_fetch_that_starts_again_forgets_its_earlier_progress_durably(crashes, monkeypatch):
+    monkeypatch.setattr(pipeline, "SYNC_BYTES", 1)
+    block, path = 4 * DATA, crashes.root / "root.raw"
+    extents = [(0, 4096), (4096, 4096), (8192, 4096)]
+    answers = {"extents.return_value": extents, "read_blocks.return_value": (block, b"")}
+
+    def resume():
+        asyncio.run(fetch_volume(AsyncMock(sizes={"": 3 * 4096}, bytes_read=0, **answers), "", path, [], float))
+        return read_checked(path)
+
+    (earlier := SharingCopy(path, 3 * 4096)).write(0, 2 * block)
+    earlier.sync(8192)
+    earlier.file.truncate(8192)  # The server was killed in the middle of a `rewind`.
+    with crashes.recording(3 * block):
+        resume()
+    crashes.verify(resume)
 
 
 def test_a_power_cut_during_the_conversion_leaves_the_old_checksums_or_the_new_ones(crashes):

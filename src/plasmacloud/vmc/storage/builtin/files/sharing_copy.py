@@ -43,11 +43,14 @@ class SharingCopy:
         self.bypasses_cache = False
         """Whether `write` passes long runs straight to the drive."""
         self._has_guessed = False
-        if resumes and os.fstat(self.file.fileno()).st_size == size_bytes:
+        present_bytes = os.fstat(self.file.fileno()).st_size
+        if resumes and present_bytes == size_bytes:
             self.done_bytes = size_bytes if self.crcs.header().sequence else self.crcs.progress()
         else:
-            self.file.truncate(0)
             self.crcs.truncate(0)
+            if present_bytes:  # After a power cut, the earlier progress would describe data that is gone.
+                os.fdatasync(self.crcs.fileno())
+            self.file.truncate(0)
             self.file.truncate(size_bytes)
         self._damage: dict[int, tuple[Problem, bytes]] = {}
         self._caches = [DropBehind(self.file)]
