@@ -16,10 +16,10 @@ from plasmacloud.base.files.free_space import Fullness, measure
 from plasmacloud.base.files.sparse_files import clone_range
 from plasmacloud.base.files.uncached import DIRECT_BYTES, write_uncached
 from plasmacloud.vmc.model.scrubs import Problem
-from plasmacloud.vmc.storage.builtin.files.block_crcs import ZERO_CRC, bad_blocks, block_crcs
 from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, crc_path
 from plasmacloud.vmc.storage.builtin.files.provenance import Provenance
 from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
+from plasmacloud.vmc.storage.shared.block_crcs import ZERO_CRC, bad_blocks, block_crcs
 from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, is_zero, read_at, sparse_parts, write_at
 from plasmacloud.vmc.storage.shared.images.pipeline import Batch, InThread, Piece, store
 from plasmacloud.vmc.storage.shared.page_cache import DropBehind
@@ -43,11 +43,14 @@ class SharingCopy:
         self.bypasses_cache = False
         """Whether `write` passes long runs straight to the drive."""
         self._has_guessed = False
-        if resumes and os.fstat(self.file.fileno()).st_size == size_bytes:
+        present_bytes = os.fstat(self.file.fileno()).st_size
+        if resumes and present_bytes == size_bytes:
             self.done_bytes = size_bytes if self.crcs.header().sequence else self.crcs.progress()
         else:
-            self.file.truncate(0)
             self.crcs.truncate(0)
+            if present_bytes:  # After a power cut, the earlier progress would describe data that is gone.
+                os.fdatasync(self.crcs.fileno())
+            self.file.truncate(0)
             self.file.truncate(size_bytes)
         self._damage: dict[int, tuple[Problem, bytes]] = {}
         self._caches = [DropBehind(self.file)]
