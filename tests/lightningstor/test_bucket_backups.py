@@ -19,11 +19,13 @@ from s3_cluster import MIB, ROOT, S3Cluster, keys, open_up, read
 from plasmacloud.backup.catalog.addition import NewDestination, add_destination
 from plasmacloud.backup.catalog.index import note_listing
 from plasmacloud.backup.catalog.registry import Destinations
+from plasmacloud.backup.chunks.blobs import FolderBlobs
 from plasmacloud.backup.chunks.manifest import Manifest, StoredFile
 from plasmacloud.backup.creation import take_backup
 from plasmacloud.backup.destinations import BucketDestination, FolderDestination, open_destination
 from plasmacloud.backup.management.deletion import BackupInUse, Selected, delete_backups
 from plasmacloud.backup.services.buckets import BucketSource
+from plasmacloud.backup.services.own_s3 import SMALL_BYTES, list_versions
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.client import Client
 from plasmacloud.common.s3_protocol.access_keys import AccessKey
@@ -195,6 +197,49 @@ def test_newer_writes_stay_current_and_deleted_objects_return(s3, bucket, call, 
     assert [each["Body"] for each in versions] == [b"newer", b"old", b"newer", b"old", b"old", b"old"]
     assert versions == sorted(versions, key=lambda each: (each["Key"], each["VersionId"]))
     assert read(s3, "in-use", "deleted") == b"old"
+
+
+def test_small_objects_travel_concurrently_but_large_ones_and_the_versions_of_a_key_do_not(
+    s3, bucket, back_up, restore, monkeypatch
+):
+    s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
+    for key in (*(f"small{number}" for number in range(8)), "small0", "small0", "large1", "large2"):
+        s3.put_object(Bucket=bucket, Key=key, Body=os.urandom(SMALL_BYTES + 1 if "large" in key else 9))
+    send, read_file, in_flight, sent, files = S3Client._send, FolderBlobs.read, [], [], []
+
+    async def watched(self, method, target, *rest):
+        in_flight.append(key := target.rpartition("/")[2].partition("?")[0])
+        sent.append(list(in_flight))
+        try:
+            return await send(self, method, target, *rest)
+        finally:
+            in_flight.remove(key)
+
+    monkeypatch.setattr(S3Client, "_send", watched)
+    for transfer in (lambda: back_up(bucket), lambda: restore(bucket, "--as", "overlapped")):
+        monkeypatch.setattr(FolderBlobs, "read", lambda it, *asked: files.append(asked[0]) or read_file(it, *asked))
+        del sent[:], files[:]
+        transfer()
+        assert (len(sent), max(map(len, sent)) > 1) == (12, True)
+        assert not [each for each in sent if each.count("small0") > 1 or {"large1", "large2"} <= set(each)]
+        assert len({name for name in files if name.startswith("chunks/")}) == 1
+    assert sum(name.startswith("chunks/") for name in files) == 1
+    assert describe(s3, "overlapped") == describe(s3, bucket)
+
+
+def test_objects_that_change_after_the_listing_are_saved_as_they_are_then(s3, bucket, back_up, restore, monkeypatch):
+    async def list_then_change(*arguments):
+        listing = await list_versions(*arguments)
+        s3.put_object(Bucket=bucket, Key="overwritten", Body=b"new")
+        s3.delete_object(Bucket=bucket, Key="deleted")
+        return listing
+
+    for key in ("deleted", "kept", "overwritten"):
+        s3.put_object(Bucket=bucket, Key=key, Body=b"old")
+    monkeypatch.setattr("plasmacloud.backup.services.buckets.list_versions", list_then_change)
+    assert back_up(bucket).proven
+    assert restore(bucket, "--as", "changed-meanwhile")["restored"] == 2
+    assert describe(s3, "changed-meanwhile") == describe(s3, bucket)
 
 
 @pytest.mark.parametrize("streamed", [False, True])

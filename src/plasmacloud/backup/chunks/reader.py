@@ -69,6 +69,7 @@ class ChunkReader:
         self.confirm_unreadable: Callable[[str], Awaitable[None]] | None = None
         """Receives each chunk that has had a read error, and raises `StorageError` if it must not count as lost."""
         self._cache: dict[str, bytes] = {}
+        self._caching = asyncio.Lock()  # Files that are read concurrently often share a chunk.
 
     def retry_unreadable(self) -> None:
         """Forget the read errors, so that these chunks are requested again."""
@@ -270,10 +271,11 @@ class ChunkReader:
         return data
 
     async def _cached(self, chunk: Chunk) -> bytes:
-        data = self._cache[chunk.name] = self._cache.pop(chunk.name, b"") or await self._chunk(chunk)
-        if len(self._cache) > _CACHED:
-            del self._cache[next(iter(self._cache))]
-        return data
+        async with self._caching:
+            data = self._cache[chunk.name] = self._cache.pop(chunk.name, b"") or await self._chunk(chunk)
+            if len(self._cache) > _CACHED:
+                del self._cache[next(iter(self._cache))]
+            return data
 
 
 def _touching(page: Page, span: Range | None) -> Page:

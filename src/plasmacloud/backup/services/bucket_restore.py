@@ -1,11 +1,13 @@
 """Restores the versions that a bucket lacks. It continues after errors, and can be repeated."""
 
+import asyncio
 import contextlib
 import re
 from base64 import b64encode
 from collections.abc import Callable
 from typing import Any, Final
 from urllib.parse import parse_qsl
+from weakref import WeakValueDictionary
 
 import msgspec
 from msgspec.structs import replace
@@ -18,7 +20,8 @@ from plasmacloud.backup.inventory import object_metadata, read_buckets
 from plasmacloud.backup.reading import open_chunks
 from plasmacloud.backup.restore import choose_for_restore
 from plasmacloud.backup.services.outcome import Outcome
-from plasmacloud.backup.services.own_s3 import explain_failure, list_versions, own_s3
+from plasmacloud.backup.services.own_s3 import OBJECTS_AT_ONCE, SMALL_BYTES, explain_failure, list_versions, own_s3
+from plasmacloud.base.tasks import run_overlapped
 from plasmacloud.base.throttling import throttled
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.base.units import format_size
@@ -96,12 +99,19 @@ async def restore_objects(
             bucket = _renamed(records.decode_bucket(manifest.settings), name)
             await Catalog(metadata, records.OPERATOR).create_bucket(bucket)
         existing, versioned = await list_versions(metadata, name), bool(bucket.versioning)
-        for item, file in sorted(manifest.files.items(), key=lambda entry: _order(entry[1])):
-            path, saved = S3Path(name, item.partition("\0")[0]), _version_of(file)
+        key_locks, large_lock = WeakValueDictionary[str, asyncio.Lock](), asyncio.Lock()
+
+        async def restore(item: str) -> None:
+            nonlocal done_bytes, expired
+            path, saved = S3Path(name, item.partition("\0")[0]), _version_of(manifest.files[item])
             if place_version(saved, existing.get(path.key, ()), versioned=versioned) is None:
-                continue
+                return
             try:
-                await _upload(s3, path, saved, reader, item)
+                async with (
+                    key_locks.setdefault(path.key, asyncio.Lock()),  # The versions of one key keep their order.
+                    large_lock if saved.size > SMALL_BYTES else contextlib.nullcontext(),
+                ):
+                    await _upload(s3, path, saved, reader, item)
             except ChunkDamaged as error:
                 outcome.missing[_label(item)] = str(error)
             except S3Failed as error:
@@ -112,6 +122,9 @@ async def restore_objects(
                 due = expiry(bucket, path.key, saved) if item == path.key and saved.place else None
                 expired += due is not None and due[0] <= records.now_ms()
                 progress(done_bytes := done_bytes + saved.size)
+
+        items = sorted(manifest.files, key=lambda item: _order(manifest.files[item]))
+        await run_overlapped(map(restore, items), OBJECTS_AT_ONCE)
     if manifest.skipped:
         say(f"{name}: the backup lacks {manifest.skipped} object versions that were encrypted with a client's key")
     if not versioned and any("\0" in item for item in manifest.files):

@@ -8,7 +8,7 @@ The same is done for SSE-S3 objects at a destination without a key, so their res
 
 import contextlib
 import itertools
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Mapping
 from typing import Final
 
 import msgspec
@@ -19,8 +19,16 @@ from plasmacloud.backup.chunks.manifest import CHUNK_BYTES, VERSIONS_LAYOUT, Man
 from plasmacloud.backup.chunks.reader import ChunkReader
 from plasmacloud.backup.chunks.writer import ChunkWriter
 from plasmacloud.backup.inventory import object_metadata, read_buckets
-from plasmacloud.backup.services.own_s3 import explain_failure, list_versions, own_s3, versions_of_key
+from plasmacloud.backup.services.own_s3 import (
+    OBJECTS_AT_ONCE,
+    SMALL_BYTES,
+    explain_failure,
+    list_versions,
+    own_s3,
+    versions_of_key,
+)
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.tasks import overlapped
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.common.s3_protocol.accounts import S3Path
@@ -64,8 +72,7 @@ class BucketSource:
             has_ciphertext = not is_encrypted or await allows(client, "ciphertext-backups")
             async with own_s3(metadata, self._tls) as s3:
                 copy = _BucketCopy(metadata, s3, writer, has_ciphertext=has_ciphertext, decrypts=self._decrypts)
-                for key, versions in listing.items():
-                    await copy.save_key(S3Path(self._name, key), versions)
+                await copy.save(self._name, listing)
             master_keys = copy.master_keys - {""}
             if "" in copy.master_keys:  # An object whose key ID was not recorded may need any of the keys.
                 master_keys.update(*(each.key_ids for each in (await read_layout(metadata)).servers.values()))
@@ -98,6 +105,11 @@ def _nonces(file: StoredFile) -> list[bytes] | None:
     return [part.blob.encrypted_as for part in records.decode_manifest(parts)] if parts else None
 
 
+def _content_of(version: Version) -> str:
+    """Return what identifies a version's data within its key: the ETag and the time, as in a listing."""
+    return f'"{version.etag}" {iso_time(version.modified_ms // 1000 * 1000)}'
+
+
 class _Replaced(Exception):
     """A version no longer exists."""
 
@@ -119,17 +131,35 @@ class _BucketCopy:
             before = {}
         self._stored = {(name.partition("\0")[0], file.version): file for name, file in before.items()}
 
-    async def save_key(self, path: S3Path, versions: list[Version]) -> None:
+    async def save(self, bucket: str, listing: Mapping[str, list[Version]]) -> None:
+        """Store the keys in order, so that equal data gives equal chunks. Small objects are downloaded ahead."""
+        downloads = (self._read_ahead(S3Path(bucket, key), versions) for key, versions in listing.items())
+        async with overlapped(downloads, OBJECTS_AT_ONCE) as results:
+            async for path, downloaded in results:
+                await self._save_key(path, listing[path.key], downloaded)
+
+    async def _read_ahead(self, path: S3Path, versions: list[Version]) -> tuple[S3Path, dict[str, bytes]]:
+        """Download the new versions of a key that fit into `SMALL_BYTES`, and return their data by version ID."""
+        downloaded, free_bytes = dict[str, bytes](), SMALL_BYTES
+        with contextlib.suppress(S3Failed):  # `_read` repeats the request, and decides what its failure means.
+            for version in versions:
+                is_readable = not version.marker and (self._has_ciphertext or not self._as_ciphertext(version))
+                if is_readable and version.size <= free_bytes and (path.key, _content_of(version)) not in self._stored:
+                    downloaded[version.id] = b"".join([piece async for piece in self._download(path, version)])
+                    free_bytes -= version.size
+        return path, downloaded
+
+    async def _save_key(self, path: S3Path, versions: list[Version], downloaded: Mapping[str, bytes]) -> None:
         """Store the versions of one key. If one is replaced meanwhile, the key is listed again."""
         for _ in range(_ATTEMPTS):
             try:
-                return await self._save_versions(path, versions)
+                return await self._save_versions(path, versions, downloaded)
             except _Replaced:
-                versions = await versions_of_key(self._metadata, path)
+                versions, downloaded = await versions_of_key(self._metadata, path), {}
         self.unreadable[path.key] = "the object is overwritten faster than it can be read"
         return None
 
-    async def _save_versions(self, path: S3Path, versions: list[Version]) -> None:
+    async def _save_versions(self, path: S3Path, versions: list[Version], downloaded: Mapping[str, bytes]) -> None:
         files, unreadable = {}, {}
         readable = [each for each in versions if self._has_ciphertext or not _is_sse_c(each)]
         for version in readable:
@@ -137,11 +167,11 @@ class _BucketCopy:
             if (as_ciphertext := self._as_ciphertext(version)) and not self._has_ciphertext:
                 unreadable[name] = "it is encrypted with SSE-S3, which needs a backup key until the upgrade is complete"
                 continue
-            content = f'"{version.etag}" {iso_time(version.modified_ms // 1000 * 1000)}'  # as in a listing
+            content, data = _content_of(version), downloaded.get(version.id)
             known = self._stored.get((path.key, content))
             file = known if known and known.record and not version.sealed_key else await self._describe(version)
             known = known if known and _nonces(known) == _nonces(file) else None
-            extents = known.extents if known else [] if version.marker else await self._read(path, version, file)
+            extents = known.extents if known else [] if version.marker else await self._read(path, version, file, data)
             if isinstance(extents, str):
                 unreadable[name] = extents
                 continue
@@ -174,8 +204,10 @@ class _BucketCopy:
             raise _Replaced
         return records.decode_manifest(stored.value)
 
-    async def _read(self, path: S3Path, version: Version, file: StoredFile) -> list[Extent] | str:
-        """Store a version's data and return its extents, or return why it cannot be read."""
+    async def _read(self, path: S3Path, version: Version, file: StoredFile, data: bytes | None) -> list[Extent] | str:
+        """Store a version's data, downloading it if necessary. Return its extents, or why it cannot be read."""
+        if data is not None and len(data) == file.size_bytes:
+            return await self._writer.add(0, data)
         size_bytes, extents = 0, list[Extent]()
         async with contextlib.aclosing(self._download(path, version)) as pieces:
             while True:

@@ -20,6 +20,10 @@ from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.operations import read_layout
 from plasmacloud.lightningstor.rules.policies import CANNED
 
+OBJECTS_AT_ONCE: Final = 64
+"""How many small objects are transferred concurrently. The server shares its store requests and syncs among them."""
+SMALL_BYTES: Final = 512 << 10
+"""Larger objects are transferred one at a time, which bounds the memory."""
 _KEY_LEASE_S: Final = 60
 
 
