@@ -1,11 +1,14 @@
 """A mirror keeps a consistent in-memory copy of key prefixes, also across member failures."""
 
 import asyncio
+import random
 from itertools import pairwise
+from unittest.mock import Mock
 
+import pytest
 from client_calls import current_member, repeat_until_known, run_with_client
 
-from plasmacloud.client import Client, Txn, delete, put
+from plasmacloud.client import Client, KeyValue, Mirror, Txn, delete, put
 from support.store import Store
 from support.wait import DEADLINE_S
 
@@ -23,6 +26,27 @@ def test_a_mirror_lists_keys_in_order_and_follows_changes(store: Store) -> None:
             assert list(before) == ["m1/a", "m1/b"], "a view does not change under its reader"
 
     run_with_client(store, work)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_every_view_has_the_current_keys_in_the_order_of_their_bytes(seed: int) -> None:
+    chance, mirror, stored = random.Random(seed), Mirror(Mock(), [""]), dict[bytes, KeyValue | None]()
+    keys = [b"a", b"a/b", b"b", b"c", b"\xff", "\N{GRINNING FACE}".encode()]
+    for revision in range(1, 200):
+        changes = {key: chance.choice([None, Mock(key=key)]) for key in chance.sample(keys, 2)}
+        mirror._show(revision, changes)
+        stored |= changes
+        if chance.random() < 0.5:
+            expected = [(key.decode(errors="surrogateescape"), kv) for key, kv in sorted(stored.items()) if kv]
+            assert list(mirror.view.items()) == expected
+
+
+def test_a_view_reuses_the_names_of_the_unchanged_keys() -> None:
+    mirror = Mirror(Mock(), [""])
+    mirror._show(1, {b"unchanged": Mock()})
+    (name,) = mirror.view
+    mirror._show(2, {b"new": Mock()})
+    assert list(mirror.view)[1] is name
 
 
 def test_changed_ignores_keys_outside_the_mirror(store: Store) -> None:

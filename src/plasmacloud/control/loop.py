@@ -21,6 +21,7 @@ from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.waiting import backoff_s
 from plasmacloud.client import Client, ClientError, Leadership, Mirror, OutcomeUnknown, RequestRefused, Txn, TxnResult
 from plasmacloud.control.reconciler import Decision, Reconciler, View, Write
+from plasmacloud.control.tracked_dict import changed_keys
 
 _STORE_PAUSE_S: Final = 0.2
 _TOO_OFTEN: Final = 20
@@ -173,7 +174,7 @@ class _Term:
 
     async def _pace(self, before: View, after: View) -> None:
         """Back off if the controller keeps rewriting the same key without any outside change."""
-        changed = {key for key in {**before, **after} if before.get(key) != after.get(key)}
+        changed = {key for key in changed_keys(before, after) if before.get(key) != after.get(key)}
         if any(key in after and after[key].mod_revision not in self._written for key in changed):
             self._forget_changes()
             return
