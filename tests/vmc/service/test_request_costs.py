@@ -10,9 +10,10 @@ from msgspec.structs import replace
 
 from plasmacloud.base.release_levels import LEVEL
 from plasmacloud.common.network_model import records as network_records
+from plasmacloud.common.network_model.changes import change
 from plasmacloud.common.network_model.nics import mac_address, parse_nic
 from plasmacloud.common.network_model.occupancy import numbers_of
-from plasmacloud.common.network_model.topology import Network, Topology
+from plasmacloud.common.network_model.topology import Network, SecurityGroup, Topology
 from plasmacloud.control.cluster_level import LEVEL_KEY
 from plasmacloud.control.conditions import encode_report, report_key
 from plasmacloud.identity.project_limits import LIMITS, ProjectLimits
@@ -27,7 +28,9 @@ from plasmacloud.vmc.model.records import HostLease, HostRecord, Owner, Phase, V
 from plasmacloud.vmc.model.storage_records import Copies, DiskServer, PoolRecord
 from plasmacloud.vmc.model.trash import trash_name
 from plasmacloud.vmc.service import vms
+from plasmacloud.vmc.service.events import events_between
 from plasmacloud.vmc.service.protection import read_protections
+from plasmacloud.vmc.service.requests.rename import rename
 from plasmacloud.vmc.service.tallies import tallies_of
 from plasmacloud.vmc.service.vms.live_inventory import read_cluster, share_mirror
 from plasmacloud.vmc.service.vms.reads import read_address_space
@@ -126,6 +129,43 @@ async def test_describing_a_vm_costs_the_same_beside_many_others():
         assert vm_answer(protections.inventory.vms["web"], protections).status.protected is not None
 
     assert await lines_beside(200, describe) == await lines_beside(20, describe)
+
+
+@in_virtual_time
+async def test_the_events_of_a_new_vm_cost_the_same_beside_many_others():
+    async def follow(client, name):
+        before = await vms.read_inventory(client)
+        write_all(client, records_of(3, "a", name))
+        assert [it.name for it in events_between(before, await vms.read_inventory(client))] == [name]
+
+    assert await lines_beside(200, follow) == await lines_beside(20, follow)
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [
+        lambda client: rename(client, "new", "renamed"),
+        lambda client: change(client, lambda it: it.with_one("group", "ssh", SecurityGroup())),
+    ],
+    ids=["rename", "security group"],
+)
+@in_virtual_time
+async def test_a_server_reads_no_other_vm_from_the_store(request_, monkeypatch):
+    client, keys = cloud(ProjectLimits()), []
+    write_all(client, records_of(1, "b"))
+    send = client.txn
+
+    async def watched(txn, **options):
+        answer = await send(txn, **options)
+        keys.extend(kv.key for result in answer.responses for kv in getattr(result, "kvs", ()))
+        return answer
+
+    async with share_mirror(client):
+        await vms.launch(client, "ticker", "new", running=False)
+        monkeypatch.setattr(client, "txn", watched)
+        await request_(client)
+    assert keys
+    assert not [key for key in keys if b"vm1" in key]
 
 
 def change_something(client, rng):

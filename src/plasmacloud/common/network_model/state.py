@@ -1,6 +1,7 @@
 """A view of all network records in the store at one revision."""
 
-from collections.abc import Iterable, Iterator, Mapping
+import contextlib
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from functools import cached_property
 from ipaddress import IPv4Address, IPv4Network, IPv6Network
 from statistics import mode
@@ -22,6 +23,9 @@ from plasmacloud.identity.records import DEFAULT_PROJECT
 T = TypeVar("T")
 WANTED: Final = (records.TOPOLOGY, records.TRIAL, records.HOSTS, records.MOVING, records.VMS, records.OWNERS)
 """The keys from which OVN's northbound database is derived."""
+_WHOLE: Final = (records.PREFIX, records.VMS, records.OWNERS)
+_Reader = Callable[..., Awaitable[Mapping[str, KeyValue]]]
+_READERS: Final[dict[Client, _Reader]] = {}
 
 
 class Member(NamedTuple):
@@ -298,8 +302,20 @@ def trial_key(project: str = DEFAULT_PROJECT) -> str:
     return qualify(records.TRIAL, project)
 
 
+@contextlib.contextmanager
+def reading_with(client: Client, read: _Reader) -> Iterator[None]:
+    """Let ``read(client, *prefixes)`` supply the whole state during the block. It must be linearizable."""
+    _READERS[client] = read
+    try:
+        yield
+    finally:
+        del _READERS[client]
+
+
 async def read_state(client: Client, *prefixes: str) -> NetworkState:
     """Read the network state linearizably, optionally limited to ``prefixes``."""
-    reads = [get(prefix, prefix=True) for prefix in prefixes or (records.PREFIX, records.VMS, records.OWNERS)]
+    if not prefixes and client in _READERS:
+        return NetworkState(await _READERS[client](client, *_WHOLE))
+    reads = [get(prefix, prefix=True) for prefix in prefixes or _WHOLE]
     results = [each for each in (await client.txn(Txn().then(*reads))).responses if isinstance(each, RangeResult)]
     return NetworkState({kv.key.decode(errors="surrogateescape"): kv for result in results for kv in result})

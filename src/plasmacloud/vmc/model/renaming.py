@@ -5,6 +5,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from plasmacloud.client import Txn, delete, put
+from plasmacloud.control.partitioned_view import records_below
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.inventory import View
@@ -29,11 +30,8 @@ def move_records(view: View, spec: VmSpec, copies: Copies | None, new_name: str)
     writes = {records.VMS + new_name: rewrite(view[records.VMS + name], renamed)}
     writes |= {kind + new_name: view[kind + name].value for kind in _MOVED if kind + name in view}
     moves = f"{records.MOVES}{name}/"
-    writes |= {
-        f"{records.MOVES}{new_name}/{key.removeprefix(moves)}": kv.value
-        for key, kv in view.items()
-        if key.startswith(moves)
-    }
+    for key, kv in records_below(view, moves).items():
+        writes[f"{records.MOVES}{new_name}/{key.removeprefix(moves)}"] = kv.value
     if copies is not None:
         moved = replace(copies, vm=new_name, original_name=renamed.original_name)
         writes[records.COPIES + spec.disk] = rewrite(view[records.COPIES + spec.disk], moved)

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 import msgspec
 
+from plasmacloud.control.tracked_dict import changed_keys
 from plasmacloud.vmc.model.inventory import Host, Inventory, Vm
 from plasmacloud.vmc.model.records import POWER_CUT, Owner, Phase, RunState, VmSpec
 from plasmacloud.vmc.service.vm_state import describe_reason, last_failure
@@ -27,26 +28,24 @@ def events_between(before: Inventory, after: Inventory) -> Iterator[InventoryEve
             yield InventoryEvent(kind="host", name=name, what=what)
     for name in sorted(before.pools.keys() ^ after.pools.keys()):
         yield InventoryEvent(kind="pool", name=name, what="is online" if name in after.pools else "is offline")
-    if before.vms is after.vms:
-        return
+    changed = sorted(changed_keys(before.vms, after.vms))
+    earlier, later = ({name: each.vms[name] for name in changed if name in each.vms} for each in (before, after))
     new_names = {
-        vm.spec.uuid: name
-        for name, vm in after.vms.items()
-        if name not in before.vms and vm.spec and not vm.spec.staging
+        vm.spec.uuid: name for name, vm in later.items() if name not in earlier and vm.spec and not vm.spec.staging
     }
     gone = (
         vm.spec
-        for name, vm in before.vms.items()
-        if name not in after.vms and vm.spec and not (vm.spec.deleted or vm.spec.staging)
+        for name, vm in earlier.items()
+        if name not in later and vm.spec and not (vm.spec.deleted or vm.spec.staging)
     )
     renamed = {spec.name: new_names[spec.uuid] for spec in gone if spec.uuid in new_names}
     for old, new in renamed.items():  # Neither event has the other name, which its reader may not be allowed to see.
         yield InventoryEvent(kind="vm", name=old, what="is renamed")
         yield InventoryEvent(kind="vm", name=new, what="is the new name of a renamed VM")
-    for name in sorted({*before.vms, *after.vms} - {*renamed, *renamed.values()}):
-        if name in before.vms and name in after.vms and _has_lost_power(before.vms[name], after.vms[name]):
+    for name in sorted({*earlier, *later} - {*renamed, *renamed.values()}):
+        if name in earlier and name in later and _has_lost_power(earlier[name], later[name]):
             yield InventoryEvent(kind="vm", name=name, what="was powered off, because the guest did not shut down")
-        if what := _vm(before.vms.get(name), after.vms.get(name)):
+        if what := _vm(earlier.get(name), later.get(name)):
             yield InventoryEvent(kind="vm", name=name, what=what)
 
 

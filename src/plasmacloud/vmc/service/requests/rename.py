@@ -5,30 +5,31 @@ floating addresses. The UUID stays, and with it the MAC addresses and the snapsh
 changes on any storage server.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec.structs import replace
 
-from plasmacloud.client import KeyValue, OutcomeUnknown, RangeResult, Txn, get, mod_revision, put, still_unknown
+from plasmacloud.client import OutcomeUnknown, Txn, get, mod_revision, put, still_unknown
 from plasmacloud.client.ops import Op
 from plasmacloud.common.network_model import records as network_records
 from plasmacloud.common.network_model.addresses import ATTEMPTS, back_off, unchanged
-from plasmacloud.common.network_model.state import NetworkState, read_state
+from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.common.network_model.topology import KINDS, Topology
 from plasmacloud.common.network_model.validation import members_named
 from plasmacloud.common.tasks.changes import note_change
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.identity.projects import project_of, qualify
-from plasmacloud.vmc.model import records, replica_status
-from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, Vm
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import Phase, VmSpec
 from plasmacloud.vmc.model.renaming import move_records
 from plasmacloud.vmc.model.replica_status import ReplicaStatus
 from plasmacloud.vmc.model.snapshots import is_copy
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.vms.errors import staging_only
+from plasmacloud.vmc.service.vms.live_inventory import ClusterRecords, read_cluster
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -44,11 +45,11 @@ async def rename(client: "Client", name: str, new_name: str) -> VmSpec:
     for attempt in range(ATTEMPTS):
         await back_off(attempt)
         with still_unknown(unknown):
-            networks, view = await read_state(client), await _read(client, name)
-            there = InventoryReader().read(view).vms.get(new_name)
+            cluster = await _read(client, name)
+            there = cluster.inventory.vms.get(new_name)
             if sent is not None and there is not None and there.spec is not None and there.spec.uuid == sent.uuid:
                 return _renamed(name, there.spec)  # Only the response was lost.
-            sent, txn = plan_rename(view, networks, name, new_name)
+            sent, txn = plan_rename(cluster, name, new_name)
         try:
             with still_unknown(unknown):
                 if (await client.txn(txn)).succeeded:
@@ -63,15 +64,15 @@ def _renamed(former_name: str, spec: VmSpec) -> VmSpec:
     return spec
 
 
-async def _read(client: "Client", name: str) -> dict[str, KeyValue]:
-    prefixes = (*vms.PREFIXES, *replica_status.PREFIXES, f"{records.MOVES}{name}/")
-    answer = await client.txn(Txn().then(get(records.SEEDS + name), *(get(key, prefix=True) for key in prefixes)))
-    return {kv.key.decode(): kv for found in answer.responses if isinstance(found, RangeResult) for kv in found}
+async def _read(client: "Client", name: str) -> ClusterRecords:
+    prefixes = (network_records.PREFIX, f"{records.MOVES}{name}/")
+    return await read_cluster(client, get(records.SEEDS + name), *(get(it, prefix=True) for it in prefixes), raw=True)
 
 
-def plan_rename(view: Mapping[str, KeyValue], networks: NetworkState, name: str, new_name: str) -> tuple[VmSpec, Txn]:
+def plan_rename(cluster: ClusterRecords, name: str, new_name: str) -> tuple[VmSpec, Txn]:
     """Return the new spec, and a transaction that fails if the records have changed. Raises `VmError`."""
-    inventory, disks = InventoryReader().read(view), replica_status.replica_status_in(view)
+    inventory, disks, view = cluster
+    networks = NetworkState(view)
     spec = _check(inventory, disks, networks, name, new_name)
     renamed, txn = move_records(view, spec, disks.copies.get(spec.disk), new_name)
     for other in (vm.spec for vm in inventory.vms.values() if vm.spec is not None and name in vm.spec.after):

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from plasmacloud.client import RangeResult, Txn, get
 from plasmacloud.client.errors import Compacted, RequestRefused
 from plasmacloud.client.ops import Get
+from plasmacloud.common.network_model.state import reading_with
 from plasmacloud.control.partitioned_view import PartitionedView, select_records
 from plasmacloud.rpc.status import StatusCode
 from plasmacloud.vmc.model import ec2_keys, replica_status
@@ -109,9 +110,12 @@ _SHARED: Final["dict[Client, _SharedMirror]"] = {}
 async def share_mirror(client: "Client", *, needs_watch: bool = False) -> AsyncIterator[None]:
     """Answer this client's `read_cluster` and `follow_inventory` from one mirror, for the duration of the block.
 
-    ``needs_watch`` is for a client that reads after each of its writes. It reads the store if the mirror has to poll.
+    ``needs_watch`` is for a command that reads after each of its writes. It reads the store if the mirror has to poll.
+    A server also takes the VMs in the state of the networks from the mirror, which would not repay a single command.
     """
     async with contextlib.AsyncExitStack() as stack:
+        if not needs_watch:
+            stack.enter_context(reading_with(client, read_records))
         _SHARED[client] = _SharedMirror(client, stack, needs_watch=needs_watch)
         try:
             yield
