@@ -62,6 +62,7 @@ def serve(
     from plasmacloud.backup.jobs.snapshots import run_snapshot_jobs
     from plasmacloud.base.descriptors import raise_descriptor_limit
     from plasmacloud.base.logging import configure_logging
+    from plasmacloud.base.memory.allocator import keep_large_buffers
     from plasmacloud.base.tasks import run_all
     from plasmacloud.cli.s3.store import connector
     from plasmacloud.common.http_api.access import make_access
@@ -78,6 +79,7 @@ def serve(
         raise ConfigError("--iam and --token-file cannot be used together: the token would bypass role checks")
     configure_logging(log_level, log_format)
     raise_descriptor_limit()
+    keep_large_buffers()  # Downloads, uploads, moves, backups and restores pass through this process.
     access = make_access(
         listen=listen,
         token_file=token_file,
