@@ -161,7 +161,10 @@ def _http(interface: str, server: str, text: str, body: object, options: Options
 async def send(system: System, method: str, url: str, data: str | bytes | None, headers: Mapping[str, str]) -> str:
     """Send an HTTP request, and return the body of its answer. Raises `BenchError` unless it succeeds."""
     async with system.http.request(method, url, data=data, headers=headers, allow_redirects=False) as answer:
-        body = (await answer.read()).decode("latin-1")
+        if answer.content_type == "application/octet-stream":  # Keeping a disk costs more than the server's work.
+            body = f"{sum([len(part) async for part in answer.content.iter_any()])} bytes"
+        else:
+            body = (await answer.read()).decode("latin-1")
     if answer.status >= 300:
         raise BenchError(f"status {answer.status}: {body[:400]}")
     return body
