@@ -3,6 +3,7 @@
 import collections
 import contextlib
 import uuid
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -13,6 +14,7 @@ from plasmacloud.vmc.ec2.actions import ACTIONS
 from plasmacloud.vmc.ec2.call import Call
 from plasmacloud.vmc.ec2.query import parse_parameters, render_response
 from plasmacloud.vmc.ec2.records import Record, derived_id
+from plasmacloud.vmc.ec2.termination import is_leaving
 from plasmacloud.vmc.model.ec2_keys import instance_id, prefix_of
 from plasmacloud.vmc.model.records import REPORTS, VMS, VmSpec
 from plasmacloud.vmc.service.vms.live_inventory import share_mirror
@@ -97,6 +99,18 @@ async def test_a_request_for_some_resources_does_not_visit_the_others(action, fo
     (few, few_cost), (many, many_cost) = [await cost_of(action, form, size, *functions) for size in (6, 60)]
     assert len(next(iter(few.values()))) == len(next(iter(many.values()))) == items
     assert many_cost == few_cost
+
+
+@pytest.mark.parametrize(("name", "built"), [("v0", 1), ("new", 0)])
+@in_virtual_time
+async def test_the_check_of_a_new_instances_name_builds_no_other_instance(name, built):
+    client = VirtualClient()
+    for number in range(6):
+        add_instance(client, number)
+    call = Mock(view=await view.read_view(client, "default", UNRESTRICTED))
+    with counting(client, (view, "termination_of")) as counts:
+        assert not is_leaving(call, name)
+    assert counts["termination_of"] == built
 
 
 @in_virtual_time

@@ -157,8 +157,9 @@ async def _terminate(call: Call, instance: Instance, wish: Termination, *, power
 
 def is_leaving(call: Call, name: str) -> bool:
     """Return whether a VM's name is taken only by an instance that is terminated, or is being terminated."""
-    leaving = (*call.view.holders.values(), *(it for it in call.view.instances.values() if it.is_ending))
-    return any(it.name == name for it in leaving)
+    if (instance := call.view.instance_named(name)) is not None:
+        return instance.is_ending
+    return any(it.name == name for it in call.view.holders.values())
 
 
 async def wait_for_name(call: Call, name: str) -> None:
