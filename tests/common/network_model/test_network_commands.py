@@ -13,6 +13,7 @@ from plasmacloud.common.network_model.changes import change
 from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.common.network_model.exposure import check_exposure
 from plasmacloud.common.network_model.topology import FloatingAddress, Network, Port, Topology
+from plasmacloud.identity.records import PROJECTS
 from plasmacloud.vmc.host.qemu.seed_disk import prepare_seed
 from plasmacloud.vmc.model import records as of_vms
 from plasmacloud.vmc.model.network_names import ip_address
@@ -281,6 +282,18 @@ def test_a_file_that_omits_a_member_does_not_take_it_out_of_its_last_group(store
     assert "group web" in run_network(store, f"apply {shop} --no-wait")
     run_network(store, f"apply {shop} --prune --no-wait")
     assert "web2" not in run_network(store, "export")
+
+
+def test_a_project_applies_its_file_again_with_plain_member_names(store, tmp_path):
+    store.run("kv", "put", PROJECTS + "shop", '{"name": "shop"}')
+    (file := tmp_path / "groups.toml").write_text('[group.db]\nmembers = ["db1"]\n')
+    apply = f"apply {file} --project shop --no-wait"
+    assert "created" in run_network(store, apply)
+    assert "nothing to change" in run_network(store, apply)
+    run_network(store, "group set db --member db2 --project shop --no-wait")
+    hint = run_network(store, apply, code=3).split("`")[1]
+    run_network(store, f"{hint.removeprefix('plasma network')} --no-wait")
+    assert "nothing to change" in run_network(store, apply)
 
 
 def test_an_unfiltered_floating_address_may_stay_but_not_reach_a_further_vm():

@@ -85,6 +85,7 @@ def show(settings: CloudSettings, name: str) -> None:
 def apply(settings: CloudSettings, file: Path, *, prune: bool) -> Edit:
     """Apply a TOML topology file atomically. `export` shows the file format."""
     from plasmacloud.common.network_model.exposure import check_members_kept
+    from plasmacloud.common.network_model.projects import with_full_references
     from plasmacloud.common.network_model.topology_file import read_topology
 
     described = read_topology(file)
@@ -99,7 +100,7 @@ def apply(settings: CloudSettings, file: Path, *, prune: bool) -> Edit:
         if prune:
             return now.replacing(described, project)
         wanted = now.with_all(described.qualified(project))
-        check_members_kept(now, wanted)
+        check_members_kept(now, with_full_references(wanted))
         return wanted
 
     return edit
