@@ -24,9 +24,10 @@ from plasmacloud.backup.chunks.manifest import Manifest, StoredFile
 from plasmacloud.backup.creation import take_backup
 from plasmacloud.backup.destinations import BucketDestination, FolderDestination, open_destination
 from plasmacloud.backup.management.deletion import BackupInUse, Selected, delete_backups
+from plasmacloud.backup.services.bucket_restore import _upload
 from plasmacloud.backup.services.buckets import BucketSource
 from plasmacloud.backup.services.own_s3 import SMALL_BYTES, list_versions
-from plasmacloud.base.errors import ExitCode
+from plasmacloud.base.errors import ExitCode, StorageError
 from plasmacloud.client import Client
 from plasmacloud.common.s3_protocol.access_keys import AccessKey
 from plasmacloud.common.s3_protocol.accounts import S3Account, S3Path
@@ -225,6 +226,36 @@ def test_small_objects_travel_concurrently_but_large_ones_and_the_versions_of_a_
         assert len({name for name in files if name.startswith("chunks/")}) == 1
     assert sum(name.startswith("chunks/") for name in files) == 1
     assert describe(s3, "overlapped") == describe(s3, bucket)
+
+
+def test_small_objects_between_large_ones_do_not_cause_a_second_download(s3, bucket, back_up, restore, monkeypatch):
+    for number in range(4):
+        s3.put_object(Bucket=bucket, Key=f"{number}.jpg", Body=os.urandom(SMALL_BYTES + 1))
+        s3.put_object(Bucket=bucket, Key=f"{number}.json", Body=os.urandom(9))
+        back_up(bucket)  # Each pair gets its own chunk.
+    read_file, files = FolderBlobs.read, []
+    monkeypatch.setattr("plasmacloud.backup.chunks.reader._CACHED", 2)
+    monkeypatch.setattr(FolderBlobs, "read", lambda it, *asked: files.append(asked[0]) or read_file(it, *asked))
+    assert restore(bucket, "--as", "photos")["restored"] == 8
+    assert sum(name.startswith("chunks/") for name in files) == 4
+
+
+def test_a_restore_that_fails_at_a_current_version_does_not_serve_an_older_one(
+    objects, s3, bucket, back_up, tmp_path, monkeypatch
+):
+    async def upload(client, path, saved, reader, item):
+        if item == "key":
+            raise StorageError("the share is gone")
+        await asyncio.sleep(0.5 if item == "earlier" else 0)  # The failure is noticed only after this upload.
+        await _upload(client, path, saved, reader, item)
+
+    s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
+    for key, body in (("earlier", b"slow"), ("key", b"old"), ("key", b"new")):
+        s3.put_object(Bucket=bucket, Key=key, Body=body)
+    back_up(bucket)
+    monkeypatch.setattr("plasmacloud.backup.services.bucket_restore._upload", upload)
+    objects.run("backup", "restore-bucket", tmp_path, bucket, "--as", "interrupted", code=StorageError.exit_code)
+    assert keys(s3, "interrupted") == ["earlier"]
 
 
 def test_objects_that_change_after_the_listing_are_saved_as_they_are_then(s3, bucket, back_up, restore, monkeypatch):

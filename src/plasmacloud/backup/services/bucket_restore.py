@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import itertools
 import re
 from base64 import b64encode
 from collections.abc import Callable
@@ -99,7 +100,7 @@ async def restore_objects(
             bucket = _renamed(records.decode_bucket(manifest.settings), name)
             await Catalog(metadata, records.OPERATOR).create_bucket(bucket)
         existing, versioned = await list_versions(metadata, name), bool(bucket.versioning)
-        key_locks, large_lock = WeakValueDictionary[str, asyncio.Lock](), asyncio.Lock()
+        key_locks = WeakValueDictionary[str, asyncio.Lock]()
 
         async def restore(item: str) -> None:
             nonlocal done_bytes, expired
@@ -107,10 +108,7 @@ async def restore_objects(
             if place_version(saved, existing.get(path.key, ()), versioned=versioned) is None:
                 return
             try:
-                async with (
-                    key_locks.setdefault(path.key, asyncio.Lock()),  # The versions of one key keep their order.
-                    large_lock if saved.size > SMALL_BYTES else contextlib.nullcontext(),
-                ):
+                async with key_locks.setdefault(path.key, asyncio.Lock()):  # The versions of one key keep their order.
                     await _upload(s3, path, saved, reader, item)
             except ChunkDamaged as error:
                 outcome.missing[_label(item)] = str(error)
@@ -124,7 +122,8 @@ async def restore_objects(
                 progress(done_bytes := done_bytes + saved.size)
 
         items = sorted(manifest.files, key=lambda item: _order(manifest.files[item]))
-        await run_overlapped(map(restore, items), OBJECTS_AT_ONCE)
+        for (_, is_large), run in itertools.groupby(items, lambda item: _kind(manifest.files[item])):
+            await run_overlapped(map(restore, run), 1 if is_large else OBJECTS_AT_ONCE)
     if manifest.skipped:
         say(f"{name}: the backup lacks {manifest.skipped} object versions that were encrypted with a client's key")
     if not versioned and any("\0" in item for item in manifest.files):
@@ -163,6 +162,15 @@ async def _upload(s3: S3Client, path: S3Path, saved: Version, reader: ChunkReade
 def _order(file: StoredFile) -> tuple[bool, tuple[int, int]]:
     """Sort current versions first, so that no older one is ever served, and otherwise in the order of the chunks."""
     return bool(_version_of(file).replaced_ms), file.extents[0][2:] if file.extents else (0, 0)
+
+
+def _kind(file: StoredFile) -> tuple[bool, bool]:
+    """Return whether a version is an older one, and whether it is large. Only neighbours of one kind may overlap.
+
+    An older version must not begin while the current one can still fail. Small objects that ran ahead of large ones
+    would push the chunks that they share out of the cache, and keep a streaming upload waiting for their downloads.
+    """
+    return bool(_version_of(file).replaced_ms), file.size_bytes > SMALL_BYTES
 
 
 def _version_of(file: StoredFile) -> Version:
