@@ -273,6 +273,25 @@ def test_objects_that_change_after_the_listing_are_saved_as_they_are_then(s3, bu
     assert describe(s3, "changed-meanwhile") == describe(s3, bucket)
 
 
+@pytest.mark.parametrize("size_bytes", [9, SMALL_BYTES + 1])
+def test_ciphertext_is_not_saved_with_the_key_of_an_equal_object_that_it_replaced(
+    s3, bucket, back_up, restore, monkeypatch, size_bytes
+):
+    def put():
+        s3.put_object(Bucket=bucket, Key="same", Body=b"x" * size_bytes, ServerSideEncryption="AES256")
+
+    async def list_then_overwrite(*arguments):
+        listing = await list_versions(*arguments)
+        put()
+        return listing
+
+    put()
+    monkeypatch.setattr("plasmacloud.backup.services.buckets.list_versions", list_then_overwrite)
+    assert back_up(bucket, lambda *source: BucketSource(*source).without_secrets()).proven
+    assert restore(bucket, "--as", f"{bucket}-2")["restored"] == 1
+    assert read(s3, f"{bucket}-2", "same") == b"x" * size_bytes
+
+
 @pytest.mark.parametrize("streamed", [False, True])
 def test_a_missing_chunk_costs_only_its_own_objects(
     objects, s3, bucket, back_up, restore, tmp_path, monkeypatch, streamed

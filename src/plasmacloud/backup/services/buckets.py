@@ -227,3 +227,7 @@ class _BucketCopy:
         async with self._s3.open("GET", path, b"", {"if-match": f'"{version.etag}"'}, **query) as answer:
             async for piece in cut(answer.content.iter_any(), CHUNK_BYTES):
                 yield piece
+        if version.null and self._as_ciphertext(version):  # Equal data has the same ID and ETag, but another key.
+            present = await versions_of_key(self._metadata, path)
+            if version.sealed_key not in (each.sealed_key for each in present):
+                raise S3Failed(f"{path}: the object was overwritten", "PreconditionFailed")
