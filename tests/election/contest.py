@@ -26,7 +26,7 @@ _names = itertools.count(1)
 def new_server(
     directory: Path, name: str = "primary", *, binaries: Binaries | None = None, **settings: str
 ) -> PostgresServer:
-    """A server that is neither created nor started."""
+    """A server that is neither created nor started. Commits are not forced to disk unless a test asks for it."""
     (port,) = free_ports(1)
     return TemplateServer(
         name,
@@ -34,7 +34,7 @@ def new_server(
         directory / name,
         port,
         log_path=directory / f"{name}.log",
-        settings=settings,
+        settings={"fsync": "off", **settings},
     )
 
 

@@ -205,36 +205,6 @@ def test_a_read_only_role_is_reported_and_retried(server: PostgresServer) -> Non
     run(main())
 
 
-def test_no_epoch_is_issued_while_fsync_is_off(server: PostgresServer) -> None:
-    async def main() -> None:
-        admin, url, election = await connect(server), url_of(server), new_election()
-
-        async def set_fsync(value: str) -> None:
-            async def is_in_force() -> bool:
-                return await admin.fetchval("SHOW fsync") == value
-
-            await admin.execute(f"ALTER SYSTEM SET fsync = {value}")
-            await admin.execute("SELECT pg_reload_conf()")
-            await wait_until_async(is_in_force, "the server has reloaded")
-
-        async with contest(url, "a", "b", election=election) as (a, b):
-            await wait_until_async(lambda: b.candidate.leadership.leader_id == "a", "b waits")
-            await set_fsync("off")
-            try:
-                late = contend(url, "late", election)
-                await wait_until_async(lambda: "fsync" in late.candidate.problem, "a new candidate names the setting")
-                await late.end()
-                await a.candidate.stop()
-                await wait_until_async(lambda: "fsync" in b.candidate.problem, "so does one that was connected")
-                assert await admin.fetchval("SELECT epoch FROM leadership_state WHERE election = $1", election) == 1
-            finally:
-                await set_fsync("on")
-            await wait_until_async(lambda: b.leads, "b leads by itself")
-            assert b.candidate.leadership.epoch == Epoch(1, 2)
-
-    run(main())
-
-
 def test_a_name_outside_the_database_encoding_is_refused(server: PostgresServer) -> None:
     async def main() -> None:
         admin = await connect(server)

@@ -159,6 +159,7 @@ class Postgres:
             "port": self.port,
             "listen_addresses": "127.0.0.1",
             "unix_socket_directories": "",
+            "fsync": "off",
             "dynamic_shared_memory_type": "mmap",
             "timezone": "UTC",
             "shared_buffers": "16MB",

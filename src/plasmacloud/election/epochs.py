@@ -29,7 +29,6 @@ _HOLDS = """
                 AND classid::bigint = $2 AND objid::bigint = $3 AND objsubid = 1
                 AND database = (SELECT oid FROM pg_database WHERE datname = current_database())) AS holds,
         EXISTS (SELECT FROM pg_stat_activity WHERE pid = $1) AS lives,
-        current_setting('fsync')::boolean AS syncs,
         ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::bigint AS timeline
 """
 _RAISE = """
@@ -73,8 +72,8 @@ def channel(election: str) -> str:
 async def raise_epoch(connection: Any, election: str, holder_id: str, lock_pid: int, *, timeout_s: float) -> Epoch:
     """Commit the next epoch for the lock holder. ``lock_pid`` is the backend PID of the session that holds the lock.
 
-    Raises `EpochUncertain` if the commit produced a warning and `ElectionUnavailable` if the lock was lost or the
-    server does not sync. Errors from asyncpg propagate. The caller must limit how long the commit may take.
+    Raises `EpochUncertain` if the commit produced a warning and `ElectionUnavailable` if the lock was lost. Errors from
+    asyncpg propagate. The caller must limit how long the commit may take.
     """
     from asyncpg.exceptions import LockNotAvailableError
 
@@ -144,29 +143,17 @@ async def _raise_in_a_transaction(
 
 
 async def warm_up(connection: Any) -> None:
-    """Prepare the statements of `raise_epoch` by running them on an election that does not exist.
-
-    Raises `ElectionUnavailable` if the server does not sync, so that the candidate does not compete for the lock.
-    """
+    """Prepare the statements of `raise_epoch` by running them on an election that does not exist."""
     await connection.fetchrow(_TAKE_ROW, "")
-    _require_fsync(await connection.fetchrow(_HOLDS, 0, 0, 0))
+    await connection.fetchrow(_HOLDS, 0, 0, 0)
     await connection.execute(_RAISE, "", 0, 0, "", 0, "", channel(""))
 
 
 async def _next_epoch(connection: Any, election: str, number: int, lock_pid: int) -> Epoch:
     halves = lock_halves(lock_key(election))
     found = await connection.fetchrow(_HOLDS, lock_pid, halves.high, halves.low)
-    _require_fsync(found)  # A reload of the server's configuration also changes it for open sessions.
     if not found["holds"]:
         if found["lives"]:
             raise pooler_error(f"server process {lock_pid} was granted the lock and does not hold it")
         raise ElectionUnavailable("the session that held the lock has ended")
     return Epoch(found["timeline"], number + 1)
-
-
-def _require_fsync(row: Any) -> None:
-    if not row["syncs"]:
-        raise ElectionUnavailable(
-            "no leader is elected while fsync is off in PostgreSQL: after a power loss, two could get the same epoch",
-            hint="set fsync = on and reload the server; the election then resumes automatically",
-        )

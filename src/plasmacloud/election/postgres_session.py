@@ -102,6 +102,8 @@ class PostgresSession:
         await self._translated(self._check_that_there_are_two)
         if not self._place.schema_ready:
             await self._translated(lambda: ensure_schema(self._state, self._place.election))
+            if await self._translated(lambda: self._state.fetchval("SELECT current_setting('fsync') = 'off'")):
+                _log.warning("fsync is off in PostgreSQL: after a power loss, two leaders can get the same epoch")
             self._place.schema_ready = True
         await self._translated(lambda: warm_up(self._state))
         self._observer = asyncio.get_running_loop().create_task(self._observe())
