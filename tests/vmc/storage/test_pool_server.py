@@ -182,7 +182,10 @@ def test_invalid_flags_are_refused(tmp_path, flags, said):
 
 
 WITH_A_SLOW_FETCH = """
-import asyncio, pathlib, runpy, sys
+import asyncio, os, pathlib, runpy, sys
+from plasmacloud.base.compiled import VARIABLE, use_compiled
+
+use_compiled(os.environ.get(VARIABLE))
 from plasmacloud.vmc.storage.builtin.images.catalog import ImageCatalog
 
 ImageCatalog.follow = lambda _, slow=pathlib.Path(sys.argv.pop(1)): asyncio.to_thread(slow.read_bytes)
