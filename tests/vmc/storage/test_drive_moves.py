@@ -528,3 +528,20 @@ def test_an_unreadable_change_log_fails_only_one_attempt_of_a_move(tmp_path, mon
         server.move("b")
     server.move("b")
     assert (server.drives_with_data(), server.volume.read(0, SIZE)) == (["b"], DATA)
+
+
+def test_a_failed_switch_without_a_change_log_does_not_approve_damage(tmp_path, monkeypatch):
+    def fail(*_):
+        raise OSError(errno.EIO, "injected")
+
+    server = Server(tmp_path).fill()
+    server.volume.sync_checksums()
+    os.pwrite(server.volume.file().fileno(), bytes([DATA[0] ^ 0xFF]), 0)
+    os.utime(server.volume.path, ns=(1, 1))  # The copy is newer, however coarse the clock is.
+    with monkeypatch.context() as patch, pytest.raises(OSError, match="injected"):
+        patch.setattr(type(server.volume.changes), "close", fail)
+        patch.setattr(type(server.files), "publish", fail)
+        server.move("b")
+    restarted = Server(server.root)
+    restarted.volume.file()
+    assert (restarted.volume.checksums.unconverted, restarted.volume.read_intact(0, 4096)) == (set(), None)
