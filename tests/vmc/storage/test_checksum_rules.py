@@ -50,7 +50,7 @@ BUSY, IDLE, FOREIGN = change_log(), change_log(()), change_log(identity=b"new")
 def load(tmp_path, monkeypatch):
     """Return a function that opens a volume with data in the regions 0 and 2, given its log and its saved header."""
 
-    def load(changes=IDLE, **saved):
+    def load(changes=IDLE, slots=2, **saved):
         data, crcs = SharedFile(path := tmp_path / "v.raw", create=True), CrcFile(tmp_path / "v.crc", create=True)
         crcs.truncate(0)
         for offset, content in ((0, CONTENT), (LAST, CONTENT[:1024])):
@@ -58,7 +58,8 @@ def load(tmp_path, monkeypatch):
             crcs.store(offset, len(content), block_crcs(content))
         os.utime(path, ns=(0, MODIFIED_NS))
         header = Header(0, b"log", 5, boot_id(), crc_position(SIZE), last_stamp=5, inode=os.fstat(crcs.fileno()).st_ino)
-        crcs.write_header(replace(header, **saved))
+        for sequence in range(slots):
+            crcs.write_header(replace(header, sequence=sequence, **saved))
         volume = SimpleNamespace(path=path, data=data, damage=DamageLog(path), on_fault=mock.Mock())
         volume.checksums = VolumeChecksums(path, volume.damage, volume.on_fault)
         volume.checksums.open(data, changes)
@@ -85,6 +86,7 @@ CERTAIN = set(), set(), False
         pytest.param(change_log((), b"new"), CLOSED, CERTAIN, id="closed with a new log"),
         pytest.param(FOREIGN, CLOSED, EDITED, id="written under another log"),
         pytest.param(None, {"closed_ns": 1}, EDITED, id="edited while closed"),
+        pytest.param(None, {"closed_ns": 1, "slots": 1}, UNCERTAIN, id="a newer header may be lost"),
         pytest.param(change_log((), b"new", is_edited=True), {}, EDITED, id="edited after a crash"),
         pytest.param(None, {"closed_ns": 1, "inode": 1}, UNCERTAIN, id="copied without times"),
         pytest.param(BUSY, TRUNCATED, LOST, id="truncated"),

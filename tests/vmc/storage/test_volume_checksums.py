@@ -638,6 +638,20 @@ def test_an_edit_of_a_closed_primary_is_not_undone(replicas, tmp_path, is_replac
     assert replicas.intact(DATA[::-1]) == [True, True]
 
 
+def test_an_outdated_header_does_not_make_a_guests_writes_look_like_an_edit(replicas):
+    replicas.group.close()
+    assert not write(replicas.group, BLOCK, b"new")
+    checksums = replicas.primary.checksums.file
+    flip(replicas.paths[0].with_suffix(".crc"), (checksums.header().sequence - 1) % 2 * (16 << 20))
+    assert checksums.header().closed_ns
+    replicas.primary.forget_changes()
+    flip(replicas.paths[0], 0)
+    os.utime(replicas.paths[0], ns=(1, 1))
+    replicas.restart(0)
+    replicas.primary.file()
+    assert (replicas.primary.checksums.unconverted, replicas.primary.read_intact(0, BLOCK)) == (set(), None)
+
+
 def test_a_lone_survivor_refuses_damage_in_a_region_that_a_busy_guest_has_left(replicas):
     replicas.primary.grow(2 * REGION_BYTES)
     for offset in (BLOCK, REGION_BYTES):

@@ -121,6 +121,13 @@ class CrcFile(SharedFile):
                     raise
         return max(headers, key=lambda each: each.sequence)
 
+    def has_both_headers(self) -> bool:
+        """Return whether both slots are intact. Otherwise `header` may be older than the one that was lost."""
+        try:
+            return all(read_record(self.fileno(), at, _SLOT_BYTES, Header) for at in (0, _SLOT_BYTES))
+        except OSError:
+            return False
+
     def write_header(self, header: Header) -> Header:
         """Write a header with the next sequence number, without syncing it, and return it.
 
