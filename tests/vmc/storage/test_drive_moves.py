@@ -538,10 +538,11 @@ def test_a_failed_switch_without_a_change_log_does_not_approve_damage(tmp_path, 
     server.volume.sync_checksums()
     os.pwrite(server.volume.file().fileno(), bytes([DATA[0] ^ 0xFF]), 0)
     os.utime(server.volume.path, ns=(1, 1))  # The copy is newer, however coarse the clock is.
-    with monkeypatch.context() as patch, pytest.raises(OSError, match="injected"):
+    with monkeypatch.context() as patch:
         patch.setattr(type(server.volume.changes), "close", fail)
         patch.setattr(type(server.files), "publish", fail)
-        server.move("b")
+        with pytest.raises(OSError, match="injected"):
+            server.move("b")
     restarted = Server(server.root)
     restarted.volume.file()
     assert (restarted.volume.checksums.unconverted, restarted.volume.read_intact(0, 4096)) == (set(), None)
