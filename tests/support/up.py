@@ -1,5 +1,6 @@
 """Running `plasma up`, for the tests of that command. Other tests use `support.cloud`, which can be smaller."""
 
+import contextlib
 import json
 import os
 import re
@@ -93,6 +94,15 @@ class Up:
     def cut_power(self, name):
         os.kill(self.machine_pid(name), signal.SIGKILL)
         self.wait_for_message(f"{name} lost power")
+
+    @contextlib.contextmanager
+    def paused(self):
+        """Keep `plasma up` from rebooting machines. They go on running, but its forwarded ports do not answer."""
+        self.process.send_signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self.process.send_signal(signal.SIGCONT)
 
     def stop(self, signum=signal.SIGINT):
         self.process.send_signal(signum)

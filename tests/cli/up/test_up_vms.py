@@ -1,5 +1,7 @@
 """`plasma up --vms` as users run it: three hosts, a VM that counts, and a plug that is pulled."""
 
+import json
+import math
 import shutil
 import signal
 from pathlib import Path
@@ -33,6 +35,18 @@ def ticks_of_boot(data: Path, boot: int) -> bool:
     return any(log.ring and log.ring[-1].boot == boot for log in logs_of(data))
 
 
+def promised_restart_s(up: Up, host: str) -> float:
+    """How long after a power cut the host's VMs would restart, according to `plasma host what-if`."""
+    (outlook,) = json.loads(up.plasma("host", "what-if", host, "-o", "json").stdout)["hosts"]
+    return outlook["restart"]["after_s"] if outlook["restart"] else math.inf
+
+
+def verdicts(data: Path) -> list[str]:
+    """The lines in which a controller has declared a host lost."""
+    logs = (log.read_text() for log in data.glob("h?/server/log/host.log"))
+    return [line for log in logs for line in log.splitlines() if "host is lost" in line]
+
+
 @cloud_timeout
 def test_a_vm_survives_power_cuts_and_a_second_run(plasma, tmp_path: Path) -> None:
     require_qemu()
@@ -55,12 +69,14 @@ def test_a_vm_survives_power_cuts_and_a_second_run(plasma, tmp_path: Path) -> No
         wait_until(lambda: ticks_of_boot(data, 1) and (vm("t1")["copies"] or {}).get("in_sync"), "tick on two replicas")
         assert up.plasma.json("cluster", "failover", "show")["restart_delay_s"] == 15
         assert up.plasma.json("cluster", "store", "show")["automatic"]
-        wait_until(lambda: "second link" not in up.plasma("host", "what-if", first).output, "the host has two links")
+        wait_until(lambda: promised_restart_s(up, first) < 15, "beacons of the host on two links")
         wait_until(lambda: any(data.glob("h?/backup/*")), "the backup role has run its job")
 
         up.cut_power(first)
+        with up.paused():  # With the tests' long lease, the machine's reboot could otherwise precede the verdict.
+            wait_until(lambda: verdicts(data), "verdict on the host")
+        assert "redundant links fell silent" in verdicts(data)[0]
         wait_until(lambda: vm("t1")["host"] != first and ticks_of_boot(data, 2), "tick elsewhere")
-        assert any("redundant links fell silent" in log.read_text() for log in data.glob("h?/server/log/host.log"))
         up.plasma.ok("vm", "snapshot", "create", "t1", "s1")
         up.wait_for_message(f"{first} ready", times=2)
         wait_until(lambda: (vm("t1")["copies"] or {})["in_sync"], "second copy again")
