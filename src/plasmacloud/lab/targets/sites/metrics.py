@@ -36,7 +36,8 @@ class MetricsService(SiteService):
 
     async def replicate(self, source: Site, destination: Site) -> None:
         url, token = f"{destination.url(METRICS_PORT)}/api/v1/write", self.rig.metrics_token_file(destination.name)
-        await source.plasma(*self.command, "forward", self.subject, url, "--token-file", token, "--ca", destination.ca)
+        access = ("--token-file", token, "--ca", destination.ca)
+        await source.plasma(*self.command, "replicate", self.subject, url, *access)
 
     async def rejoin(self, replacement: Site, promoted: Site) -> None:
         await super().rejoin(replacement, promoted)
