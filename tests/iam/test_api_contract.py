@@ -208,6 +208,21 @@ def test_the_openapi_document_has_what_client_generators_need(site: Site, app: s
         assert list(document["paths"]["/v1/events"]["get"]["responses"]["200"]["content"]) == ["text/event-stream"]
 
 
+def test_a_query_for_an_unknown_name_gets_a_documented_status(site: Site) -> None:
+    statuses, undocumented = Counter(), []
+    for path, methods in site.documents["api"]["paths"].items():
+        call = methods.get("get", {})
+        for parameter in call.get("parameters", ()):
+            if parameter["in"] == "query" and '"string"' in json.dumps(parameter["schema"]):
+                url = f"{next(urls_of(site, 'api', path))}?{parameter['name']}=unknown"
+                status, _ = read(site, url, site.admin)
+                statuses[status] += 1
+                if str(status) not in call["responses"]:
+                    undocumented.append(f"{url}: {status}")
+    assert not undocumented
+    assert statuses[200], "the requests must reach their handlers"
+
+
 @pytest.mark.release("third-party")
 def test_generated_clients_work(site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "config.json").write_text('{"post_hooks": []}')

@@ -133,7 +133,7 @@ async def what_if_any_host_dies(client: Client, scope: Scope) -> Outlook:
 @get(
     "/v1/what-if/add",
     summary="Count the further VMs that fit",
-    responses=refusals(NOT_FOUND, STORE),
+    responses=refusals(CONFLICT, STORE),
     opt=needs("vm.read", project=EVERYWHERE),
     tags=["hosts"],
 )
