@@ -1,8 +1,8 @@
-"""Run the checks that decide a release and are too long for CI. Allow four hours on two idle cores.
+"""Run the checks that decide a release and are too long for CI. They take over four hours on two idle cores.
 
-Steps whose times are published run alone. The others share the machine, so their scenarios judge safety and recovery
-but not speed, unless you pass --alone. Name parts (lab) or single steps (lab/vm-power-cut) to run only those, including
-the benchmarks and the scenarios that another check covers.
+Steps whose times are published run alone, and so do the test suites. The others share the machine, so their scenarios
+judge safety and recovery but not speed, unless you pass --alone. Name parts (lab) or single steps (lab/vm-power-cut) to
+run only those, including the benchmarks and the scenarios that another check covers.
 A failed step does not stop the others, and a step that cannot run on this machine fails. With --resume, steps that
 have passed on the same sources of the product are left out, so a fix in a test or in the manual repeats nothing else.
 

@@ -64,6 +64,8 @@ _MEASURED = (
     *("leader-kill", "leader-term", "pause", "val13"),
 )
 """Scenarios that need both cores, or whose times the manual promises."""
+_TESTS = ("versions", "scenarios/tests", "third-party/tests", "nested-kvm")
+"""These steps run pytest with two workers. Each worker starts its own clusters, so together they fill the machine."""
 _BUILD = "compiled/build"
 """Servers use the compiled modules as soon as they exist. The package has them, so every run begins with them."""
 _DEBIAN_PACKAGES = {
@@ -83,8 +85,8 @@ Steps = Mapping[str, Sequence[str]]
 def all_steps() -> Steps:
     """Return the command of each step by its name, which is ``PART`` or ``PART/...``, in the order in which they run.
 
-    The steps that share the machine come first, because they try most of the product in the least time. The package
-    and the end-to-end tests each fill both cores at times, so the lab's small scenarios run between them.
+    The steps that share the machine come first, because they try most of the product in the least time. They stand
+    together, because a step that runs alone leaves one core idle while it waits for the steps before it.
     """
     # Tests turn the compiled modules off unless the variable is set. An empty value means that servers use the build.
     tests = ("env", f"{COMPILED}=", sys.executable, "-m", "pytest", "--strict-skips", "--numprocesses=2")
@@ -94,15 +96,13 @@ def all_steps() -> Steps:
     steps: dict[str, Sequence[str]] = {
         _BUILD: (sys.executable, "tools/compile_modules.py"),
         "package": ("./dev", "package", "test"),
-        "versions": (*tests, "--release", "versions"),
+        # The package fills both cores at times, so the lab's small scenarios run beside it.
         **{step: command for step, command in shared.items() if step.removeprefix("lab/") not in SUITES},
-        "scenarios/tests": (*tests, "--release", "scenarios"),
         **shared,
-        "third-party/tests": (*tests, "--release", "third-party"),
         **{f"third-party/{name}": (*client, name, OUT) for name in _CLIENTS},
         **{f"mutation/{kind}": (sys.executable, "-m", "tools.mutation", kind) for kind in KINDS},
         "mutation/storage": (sys.executable, "-m", "tools.mutation.planted"),
-        "nested-kvm": (*tests, "--release", "nested-kvm"),
+        **{step: (*tests, "--release", step.partition("/")[0]) for step in _TESTS},
         **{f"lab/{name}": scenarios[f"lab/{name}"] for name in _MEASURED},
     }
     write = (sys.executable, "-m", "tools.manual.figures")
@@ -144,7 +144,7 @@ def _is_measured(step: str) -> bool:
 
 def runs_alone(step: str) -> bool:
     """Return whether no other step may run beside this one."""
-    return step.startswith("figures/") or step == _BUILD or _is_measured(step)
+    return step.startswith("figures/") or step in (_BUILD, *_TESTS) or _is_measured(step)
 
 
 def select(steps: Steps, names: Sequence[str]) -> Steps:

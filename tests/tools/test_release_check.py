@@ -71,6 +71,12 @@ def test_a_release_needs_a_year_a_long_storm_and_an_upgrade_that_each_have_the_m
     assert not [word for command in steps.values() for word in command if word.startswith("--seed")]
 
 
+def test_no_step_runs_beside_a_test_suite_whose_workers_already_start_two_clusters():
+    suites = [step for step, command in all_steps().items() if "pytest" in command]
+    assert len(suites) == len(RELEASE_PARTS)
+    assert all(runs_alone(step) for step in suites)
+
+
 @pytest.mark.parametrize("names", [[], ["lab"], ["lab/vm-power-cut"], ["scenarios/tests"]])
 def test_every_run_begins_with_the_compiled_modules_that_the_package_has(names):
     step, command = next(iter(select(all_steps(), names).items()))
