@@ -170,8 +170,8 @@ def test_keepalived_keeps_the_floating_address_when_the_holders_host_loses_power
     """The host is also the router's gateway. It stays off, so this test comes last. `-s` shows the outage."""
     if not (keepalived := shutil.which("keepalived", path="/usr/sbin")):
         pytest.skip("keepalived is not installed")
-    cloud.enter("port set vip --member c")
     cloud.enter("group set pair --member c")
+    cloud.enter("port set vip --member c")
     host = gateways(state := cloud.settle(gateways))["gw"]
     holder = GUESTS[host]
     standby = min({*GUESTS.values()} - {holder})
