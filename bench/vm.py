@@ -66,7 +66,8 @@ class Figure(msgspec.Struct, frozen=True):
 def main() -> None:
     parser = argparse.ArgumentParser(prog="bench vm", description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--trials", type=int, default=20, help="how often each thing dies (default 20)")
-    parser.add_argument("--only", choices=["records", "idle", "mass", "machines"], help="run only this part")
+    parts = ["records", "idle", "mass", "machines"]
+    parser.add_argument("--only", nargs="+", choices=parts, default=parts, help="run only these parts")
     parser.add_argument("--hosts", type=int, default=50)
     parser.add_argument("--vms", type=int, default=2000)
     parser.add_argument("--rest", type=float, default=10.0, metavar="SECONDS", help="how long nothing happens")
@@ -79,18 +80,18 @@ def main() -> None:
     if warning := busy_machine():
         print(warning, file=sys.stderr)
     print(f"{'':<52}{'median':>8}{'most':>9}     {'n':>4}   target     met")
-    if options.only in (None, "records"):
+    if "records" in options.only:
         with tempfile.TemporaryDirectory() as directory:
             for figure in on_records(Path(directory), options):
                 print(figure, flush=True)
-    if options.only in (None, "idle"):
+    if "idle" in options.only:
         with tempfile.TemporaryDirectory() as directory:
             for figure in on_idle_machine(Path(directory), options):
                 print(figure, flush=True)
-    if options.only in (None, "mass"):
+    if "mass" in options.only:
         for figure in on_full_host(min(options.trials, _MASS_TRIALS)):
             print(figure, flush=True)
-    if options.only in (None, "machines"):
+    if "machines" in options.only:
         for figure in on_machines(options.trials):
             print(figure, flush=True)
         print("\nA lost host elsewhere, as documented and not measured here:\n" + _OTHERS)
