@@ -22,7 +22,7 @@ PARTS = {
     "nested-kvm": "KVM, VFIO, LUKS, vhost-net, VLANs and OVN's kernel datapath, in an emulated machine",
     "package": "the manual on three systemd-nspawn machines with the Debian package (needs root)",
     "lab": "every scenario of the lab (needs an idle machine)",
-    "figures": "rewrite the manual's results from the lab part, and measure its benchmarks again",
+    "figures": "rewrite the manual's results from the lab's measured scenarios, and measure its benchmarks again",
 }
 RUN_BY_TESTS = {
     "tests/lab/engine/test_lab_runs.py": (
@@ -56,14 +56,14 @@ VARIANT_OF = {
 COVERED = tuple(f"lab/{name}" for name in (*itertools.chain(*RUN_BY_TESTS.values()), *VARIANT_OF))
 """The steps that only repeat another check. `./dev soak` runs them, and the release check does if they are named."""
 _CLIENTS = ("opentofu", "opentofu-example", "ansible", "ansible-modules", "packer")
-_MEASURED = (
+MEASURED = (
     *("partial-failures", "cluster-storm", "cluster-upgrade", "cluster-year", "cluster-scale", "vm-why-slow"),
     *("vm-power-cut", "vm-power-cut-one-link", "vm-cable-replug", "vm-replica-failover"),
     *("vm-live-migration", "vm-migration-under-load", "vm-storageless-migration"),
     *("prismnet-migration", "prismnet-gateway", "s3-node-failure", "flaredb-node-failure"),
-    *("leader-kill", "leader-term", "pause", "val13"),
+    *("leader-kill", "leader-term", "pause", "val13", "iam-failover"),
 )
-"""Scenarios that need both cores, or whose times the manual promises."""
+"""Scenarios that need both cores, or whose times the manual promises. The results page shows these."""
 _TESTS = ("versions", "scenarios/tests", "third-party/tests", "nested-kvm")
 """These steps run pytest with two workers. Each worker starts its own clusters, so together they fill the machine."""
 _BUILD = "compiled/build"
@@ -103,10 +103,10 @@ def all_steps() -> Steps:
         **{f"mutation/{kind}": (sys.executable, "-m", "tools.mutation", kind) for kind in KINDS},
         "mutation/storage": (sys.executable, "-m", "tools.mutation.planted"),
         **{step: (*tests, "--release", step.partition("/")[0]) for step in _TESTS},
-        **{f"lab/{name}": scenarios[f"lab/{name}"] for name in _MEASURED},
+        **{f"lab/{name}": scenarios[f"lab/{name}"] for name in MEASURED},
     }
     write = (sys.executable, "-m", "tools.manual.figures")
-    steps["figures/results"] = (*write, "results", *filter(decides_a_release, scenarios))
+    steps["figures/results"] = (*write, "results", *(f"lab/{name}" for name in MEASURED))
     steps |= {f"figures/{name}": (*write, name) for name in figures.benchmark_commands()}
     return steps
 
@@ -139,7 +139,7 @@ def decides_a_release(step: str) -> bool:
 
 
 def _is_measured(step: str) -> bool:
-    return step.removeprefix("lab/") in _MEASURED
+    return step.removeprefix("lab/") in MEASURED
 
 
 def runs_alone(step: str) -> bool:

@@ -84,10 +84,11 @@ def test_every_run_begins_with_the_compiled_modules_that_the_package_has(names):
     assert runs_alone(step)
 
 
-def test_the_results_page_is_written_last_from_the_scenarios_of_the_same_run():
+def test_the_results_page_is_written_last_from_the_scenarios_that_ran_alone():
     *others, last = steps = select(all_steps(), [])
     assert last == "figures/results"
-    assert {word for word in steps[last] if word.startswith("lab/")} == {it for it in others if it.startswith("lab/")}
+    alone = {step for step in others if step.startswith("lab/") and runs_alone(step)}
+    assert {word for word in steps[last] if word.startswith("lab/")} == alone
 
 
 def test_two_steps_share_the_machine_and_a_measured_one_waits_for_both(tmp_path):
