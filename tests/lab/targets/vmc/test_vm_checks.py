@@ -246,4 +246,7 @@ def test_a_pause_for_the_copy_is_excused_only_if_qemu_needs_it(accelerator, qemu
     evidence.changes.append(Change(1000 * MS, 2, PREFIX + "departures/vm1", next_copy))
     case.plan.threshold = VmMigrationUnderLoad.thresholds.get
     migration = Mock(vm="vm1", before=Mock(generation=1), owner=Mock(generation=2))
-    assert VmMigrationUnderLoad().check_running(case, [migration], evidence).verdict is verdict
+    suite = VmMigrationUnderLoad()
+    paused = suite.running_times([migration], evidence)
+    assert suite.check_outage(case, evidence, "running", paused, "ran again").verdict is verdict
+    assert suite.check_outage(case, evidence, "rto", [(migration, 1800)], "committed again").verdict is verdict

@@ -112,8 +112,9 @@ class LinuxSuite(VmHostDeath):
         """Return the time until each VM ran again."""
         return until_running(recoveries, evidence)
 
-    def check_running(self, case: Case, recoveries: list[Failover], evidence: Evidence) -> Check:
-        return check_times(case, "running", self.running_times(recoveries, evidence), "ran again")
+    def check_outage(self, case: Case, evidence: Evidence, name: str, times: Times, event: str) -> Check:
+        """Compare the times until ``event`` with the limits of the check ``name``."""
+        return check_times(case, name, times, event)
 
     def writing_times(self, case: Case, recoveries: list[Failover], evidence: Evidence) -> Times:
         """Return the time until each guest's application wrote again."""
@@ -172,8 +173,8 @@ class LinuxSuite(VmHostDeath):
             data = [vm_checks.check_rpo(recoveries, evidence), vm_checks.check_one_writer(recoveries, evidence)]
         wrote = "committed again" if _is_linux(case.plan) else "wrote again"
         return [
-            self.check_running(case, recoveries, evidence),
-            check_times(case, "rto", self.writing_times(case, recoveries, evidence), wrote),
+            self.check_outage(case, evidence, "running", self.running_times(recoveries, evidence), "ran again"),
+            self.check_outage(case, evidence, "rto", self.writing_times(case, recoveries, evidence), wrote),
             *data,
             *self.reference_checks(case, directory, evidence),
             vm_checks.check_runs_once(evidence),
@@ -285,12 +286,11 @@ class VmMigrationUnderLoad(LinuxSuite):
     def running_times(self, recoveries: list[Failover], evidence: Evidence) -> Times:
         return paused_by_migration(recoveries, evidence)
 
-    def check_running(self, case: Case, recoveries: list[Failover], evidence: Evidence) -> Check:
+    def check_outage(self, case: Case, evidence: Evidence, name: str, times: Times, event: str) -> Check:
         if not (qemu := pausing_qemu(evidence)):
-            return super().check_running(case, recoveries, evidence)
-        pauses = self.running_times(recoveries, evidence)
-        rest: Times = [(each, None if ms is None else ms - copy_ms(evidence, each)) for each, ms in pauses]
-        check = check_times(case, "running", rest, "ran again")
+            return check_times(case, name, times, event)
+        rest: Times = [(each, None if ms is None else ms - copy_ms(evidence, each)) for each, ms in times]
+        check = check_times(case, name, rest, event)
         return replace(check, measured=f"{check.measured}, without the copy: QEMU {qemu} {PAUSES}")
 
     def writing_times(self, case: Case, recoveries: list[Failover], evidence: Evidence) -> Times:
