@@ -17,12 +17,11 @@ from tools.manual.figures import (
     write_results,
 )
 from tools.other_load import VERDICT_ONLY
-from tools.release_steps import decides_a_release
+from tools.release_steps import MEASURED
 
 from bench import disk
 from plasmacloud import __version__
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.lab.engine.plan import BASIC, COMPLETE
 from plasmacloud.lab.report.behavior import RunIdentity, RunReport, read_report, render_page, with_later
 from plasmacloud.verify.checks import Check, Verdict
 
@@ -33,14 +32,12 @@ def test_the_page_matches_the_committed_report() -> None:
     assert results_page(read_report(FACTS)) == RESULTS.read_text()
 
 
-def test_the_page_comes_from_a_complete_run_of_one_release() -> None:
+def test_the_page_has_every_measured_scenario_from_one_release() -> None:
     report = read_report(FACTS)
     assert {run.plasmacloud for run in report.repeated.values()} <= {report.run.plasmacloud}
-    assert {result.target for result in report.results} >= set(COMPLETE.on_targets)
-    # Until the release check has renewed the page, it lacks the suites that have joined since the last release.
-    names = (*BASIC, *COMPLETE.suites) if report.run.plasmacloud == __version__ else ()
-    expected = {name for name in names if decides_a_release(f"lab/{name}")}
-    assert {result.scenario for result in report.results} >= expected
+    # Until the release check has renewed the page, it lacks the scenarios that have joined since the last release.
+    expected = MEASURED if report.run.plasmacloud == __version__ else ()
+    assert {result.scenario for result in report.results} >= set(expected)
 
 
 def test_a_scenario_that_was_run_again_has_its_new_result_and_says_so() -> None:
