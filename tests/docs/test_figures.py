@@ -135,11 +135,22 @@ def test_a_step_from_an_earlier_or_later_commit_is_named_with_it(tmp_path, day):
     assert named == [f"- `{again.scenario} ({again.target})` comes from the run of {day} on abc."]
 
 
-@pytest.mark.parametrize("difference", [{"plasmacloud": "0.1.0"}, {"cpu_model": "another"}, {"cpu_count": 999}])
-def test_reports_of_different_releases_or_machines_are_not_merged(tmp_path, difference):
+@pytest.mark.parametrize("difference", [{"cpu_model": "another"}, {"cpu_count": 999}])
+def test_a_step_from_another_computer_is_named_with_it(tmp_path, difference):
     report = read_report(FACTS)
-    other = replace(report, run=replace(report.run, **difference))
-    with pytest.raises(PlasmaError, match="different releases or machines"):
+    again, *others = report.results
+    single = RunReport(run=(run := replace(report.run, **difference)), results=[again])
+    write_results(saved(tmp_path, [single, replace(report, results=others)]), page := tmp_path / "results.md")
+    assert page.read_text().partition("## Results from other runs\n\n")[2].splitlines()[0] == (
+        f"- `{again.scenario} ({again.target})` comes from {run}, on a computer with {run.cpu_count} CPUs "
+        f"({run.cpu_model})."
+    )
+
+
+def test_reports_of_different_releases_are_not_merged(tmp_path):
+    report = read_report(FACTS)
+    other = replace(report, run=replace(report.run, plasmacloud="0.1.0"))
+    with pytest.raises(PlasmaError, match="different releases"):
         write_results(saved(tmp_path, [report, other]), tmp_path / "results.md")
     assert not list(tmp_path.glob("results.*"))
 

@@ -23,6 +23,7 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.lab.engine.evidence import cpu_model
 from plasmacloud.lab.engine.metrics import OF_FAULT
 from plasmacloud.lab.report.behavior import (
+    RunIdentity,
     RunReport,
     encode_facts,
     read_report,
@@ -106,18 +107,23 @@ def without_repetition(page: str) -> str:
 def write_results(reports: Iterable[Path], page: Path = RESULTS) -> None:
     """Write the page, and its data beside it. Failed scenarios are shown, except the canaries, which must fail.
 
-    The steps may come from several commits. The page describes the one with most results, and names the other steps.
+    A resumed check may have steps from several commits or computers. The page describes the pair with most results, and
+    names the origin of the other steps.
     """
     runs = [_publishable(path) for path in reports]
-    if len({(each.run.plasmacloud, each.run.cpu_count, each.run.cpu_model) for each in runs}) != 1:
-        raise PlasmaError("the lab's reports come from different releases or machines")
+    if len({each.run.plasmacloud for each in runs}) != 1:
+        raise PlasmaError("the lab's reports come from different releases")
     shown = [(result, each.run) for each in runs for result in each.results if result.target not in MUST_FAIL]
-    counts = Counter(run.commit for _, run in shown)
-    base = min((each.run for each in runs), key=lambda run: (-counts[run.commit], run.started))
-    repeated = {result_label(result): run for result, run in shown if run.commit != base.commit}
+    counts = Counter(_origin(run) for _, run in shown)
+    base = min((each.run for each in runs), key=lambda run: (-counts[_origin(run)], run.started))
+    repeated = {result_label(result): run for result, run in shown if _origin(run) != _origin(base)}
     facts = page.with_suffix(".json")
     facts.write_bytes(encode_facts(RunReport(run=base, results=[result for result, _ in shown], repeated=repeated)))
     page.write_text(results_page(read_report(facts)))
+
+
+def _origin(run: RunIdentity) -> object:
+    return run.commit, run.cpu_count, run.cpu_model
 
 
 def _publishable(path: Path) -> RunReport:
