@@ -9,6 +9,7 @@ from typing import Final, Self
 from plasmacloud.client import Client, Txn, put
 from plasmacloud.control.conditions import encode_report, report_key
 from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.failover_settings import RESTART_DELAY_KEY, RestartDelay
 from plasmacloud.vmc.model.host_health import HEARTBEAT_SOURCE
 from plasmacloud.vmc.model.records import (
     HostLease,
@@ -52,6 +53,7 @@ class Plane:
         self._news = asyncio.Event()
 
     async def __aenter__(self) -> Self:
+        await self._client.put(RESTART_DELAY_KEY, RestartDelay(delay_s=0).record)  # Only the work is timed.
         for host in self._hosts:
             await self._client.put(report_key(host, HEARTBEAT_SOURCE), encode_report(()))
         await self._put(self._all_records())
