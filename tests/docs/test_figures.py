@@ -99,7 +99,7 @@ def test_the_reports_of_single_steps_are_merged_without_the_canaries(tmp_path):
 
 def test_a_step_that_shared_the_machine_publishes_its_verdict_alone(tmp_path):
     report = read_report(FACTS)
-    first, *others = report.results
+    first, *others = ordered = sorted(report.results, key=lambda result: result.scenario != "vm-power-cut")
     paths = []
     for step, results in {"idle": [first], "shared": others}.items():
         (folder := tmp_path / step / "evidence").mkdir(parents=True)
@@ -107,7 +107,7 @@ def test_a_step_that_shared_the_machine_publishes_its_verdict_alone(tmp_path):
     (tmp_path / "shared" / VERDICT_ONLY).touch()
     write_results(paths, page := tmp_path / "results.md")
     published = read_report(page.with_suffix(".json")).results
-    assert [(it.verdict, it.lost) for it in published] == [(it.verdict, it.lost) for it in report.results]
+    assert [(it.verdict, it.lost) for it in published] == [(it.verdict, it.lost) for it in ordered]
     assert [it for it in published if it.distributions] == [first]
     assert not [text for text in ("named in", "## Network faults", "## IAM faults") if text in page.read_text()]
 
