@@ -173,6 +173,33 @@ def test_a_full_copy_waits_for_the_lease_and_for_announced_maintenance():
     assert waits_s(peers) == 0
 
 
+@pytest.mark.parametrize(
+    ("probe", "wait_s"),
+    [
+        pytest.param(Observation(Response.SILENT, answered_at=-45), 55, id="its port is still blocked"),
+        pytest.param(ANSWERS, 55, id="it has not registered yet"),
+        pytest.param(Observation(Response.SILENT, answered_at=-1), 8, id="it returned and then failed"),
+        pytest.param(Observation(Response.REFUSES, answered_at=-45), 8, id="its machine is back without it"),
+    ],
+)
+def test_a_full_copy_waits_a_minute_for_a_server_that_has_not_returned_from_a_shared_outage(probe, wait_s):
+    peers = peers_of_s1(absent="s2", s2=probe)
+    peers.restart_absences(-5)
+    assert waits_s(peers) == wait_s
+    peers.hosts = {"n2": Host(name="n2", death=ConfirmedDeath(operator="ann", reason="fire"))}
+    assert waits_s(peers) == 0
+
+
+def test_later_outages_do_not_prolong_the_wait_for_a_dead_server():
+    (peers := peers_of_s1(absent="s2")).restart_absences(50)
+    assert waits_s(peers) == 60
+
+
+def test_the_start_of_a_server_is_no_shared_outage():
+    (peers := Peers("s1")).restart_absences(1)
+    assert waits_s(peers) == 8
+
+
 @pytest.mark.parametrize(("every_s", "attempts"), [(8, 16), (1000, 3)])
 def test_a_replica_stops_interrupting_the_full_copy_after_three_failed_resyncs_and_two_minutes(every_s, attempts):
     memory, copies, offers = DiskPeers(COPIES), ALONE, []

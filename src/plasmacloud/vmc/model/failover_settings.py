@@ -26,6 +26,8 @@ MAX_LEASE_S: Final = 3600
 MAX_RESTART_DELAY_S: Final = 3600
 DEFAULT_RESTART_DELAY_S: Final = 15
 """This delay outlasts a replugged cable, and is about what a guest's reboot costs."""
+SHARED_OUTAGE_S: Final = 60.0
+"""The time that machines get to return from a shared outage. Spanning tree blocks a port for up to 50 s."""
 
 
 class LeaseSetting(msgspec.Struct, frozen=True, kw_only=True):

@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Collection
 from typing import Final
 
+from plasmacloud.vmc.model.failover_settings import SHARED_OUTAGE_S
 from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.storage.builtin.decisions.state import PoolView, ReplicaState
 from plasmacloud.vmc.storage.builtin.peers.peers import Peers
@@ -92,7 +93,9 @@ class DiskPeers:
             awaits_retry = self._may_be_slow(name) and name in peers.responding(Response.ANSWERS)
             if awaits_retry or peers.is_in_maintenance(name, now - since):
                 self._excused_at[name] = now
-            if now < max(since, self._excused_at.get(name, since)) + peers.rebuild_delay_s(name):
+            due = max(since, self._excused_at.get(name, since)) + peers.rebuild_delay_s(name)
+            # Repeated outages must not delay the rebuild forever.
+            if now < due or (now < since + SHARED_OUTAGE_S and peers.may_return_late(name, now)):
                 expected.add(name)
         return frozenset(expected)
 

@@ -4,11 +4,12 @@ It does no I/O, and time is an argument. Safety does not depend on it: a wrong v
 resync, because every change of roles is still a commit of `decisions.steps`.
 """
 
+import math
 from collections.abc import Collection, Mapping
 from typing import Final
 
 from plasmacloud.base.failure_timeouts import failure_timeout_s
-from plasmacloud.vmc.model.failover_settings import FailoverSettings
+from plasmacloud.vmc.model.failover_settings import SHARED_OUTAGE_S, FailoverSettings
 from plasmacloud.vmc.model.inventory import Host
 from plasmacloud.vmc.model.storage_links import LinkState, StorageLinks
 from plasmacloud.vmc.model.storage_records import DiskServer
@@ -46,6 +47,7 @@ class Peers:
         self._machines: Mapping[str, str] = {}
         self._known: dict[str, DiskServer] = {}  # also the servers whose lease has ended
         self._absent_since: dict[str, float] = {}
+        self._lacked_store_at = -math.inf  # when this server last lacked its registration, except at its start
 
     def register(self, servers: Mapping[str, DiskServer], machines: Mapping[str, str], now: float) -> None:
         """Note which servers hold a lease, and on which machines they run."""
@@ -57,6 +59,8 @@ class Peers:
     def restart_absences(self, now: float) -> None:
         """Restart the absent peers' timers, because nothing is known about them while the store is unreachable."""
         self._absent_since = dict.fromkeys(self._absent_since, now)
+        if self._known:
+            self._lacked_store_at = now
 
     @property
     def tolerance_s(self) -> float:
@@ -182,6 +186,15 @@ class Peers:
         if self._is_confirmed_dead(name):
             return 0.0
         return max(self.settings.lease_s, failure_timeout_s(LEASE_S)) + SETTLE_S
+
+    def may_return_late(self, name: str, now: float) -> bool:
+        """Return whether a server has yet to return from a recent outage that cut this one off too."""
+        seen = self.observations.get(name) or Observation()
+        if seen.response is Response.REFUSES or self._is_confirmed_dead(name):
+            return False
+        is_registering = seen.response is Response.ANSWERS and name not in self.alive
+        is_away = is_registering or seen.answered_at < self._lacked_store_at
+        return is_away and now < self._lacked_store_at + SHARED_OUTAGE_S
 
     def is_in_maintenance(self, name: str, missing_s: float) -> bool:
         """Return whether a drain or a stop explains the absence of a server that has been missing for this long."""
