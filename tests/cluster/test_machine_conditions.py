@@ -36,7 +36,12 @@ def test_roles_without_a_supervisor_are_reported_unless_it_returns_soon():
     ("offsets_s", "wrong"), [([], False), ([0, 99], False), ([99, -99], False), ([99, 99], True), ([-99, -99, 0], True)]
 )
 def test_a_clock_is_wrong_if_most_peers_agree_that_it_is(offsets_s, wrong):
-    assert bool(check_clock(offsets_s)) == wrong
+    assert bool(check_clock({f"n{number}": each for number, each in enumerate(offsets_s)})) == wrong
+
+
+def test_a_single_peer_may_be_the_one_with_the_wrong_clock():
+    assert check_clock({"n2": 99})[0].message.endswith("ahead of n2 (either clock may be wrong)")
+    assert check_clock({"n2": 99, "n3": 99})[0].message.endswith("ahead of the other machines")
 
 
 def test_a_slow_answer_is_not_a_clock_offset():

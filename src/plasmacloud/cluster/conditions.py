@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import random
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from pathlib import Path
@@ -132,11 +132,12 @@ async def read_clocks(urls: Sequence[str], tls: TlsFiles | None) -> dict[str, fl
     return {url: answer for url, answer in zip(urls, answers, strict=True) if isinstance(answer, float)}
 
 
-def check_clock(offsets_s: Sequence[float]) -> list[Condition]:
-    """Blame the local clock if it differs in the same direction from those of most peers."""
+def check_clock(offsets_s: Mapping[str, float]) -> list[Condition]:
+    """Blame the local clock if it differs in the same direction from those of most peers, given by name."""
     for sign, direction in ((1, "ahead of"), (-1, "behind")):
-        if 2 * sum(sign * offset_s > CLOCK_TOLERANCE_S for offset_s in offsets_s) > len(offsets_s):
-            message = f"has a clock that is more than {CLOCK_TOLERANCE_S:g} s {direction} the other machines"
+        if 2 * sum(sign * offset_s > CLOCK_TOLERANCE_S for offset_s in offsets_s.values()) > len(offsets_s):
+            peers = "the other machines" if len(offsets_s) > 1 else f"{min(offsets_s)} (either clock may be wrong)"
+            message = f"has a clock that is more than {CLOCK_TOLERANCE_S:g} s {direction} {peers}"
             return [Condition(kind="clock", message=message, command="timedatectl set-ntp true")]
     return []
 
@@ -212,9 +213,9 @@ class MachineChecks:
             boot_s, polls = time.time() - boottime_s(), _RECHECK_POLLS
             with contextlib.suppress(ClientError, msgspec.MsgspecError):
                 peers = [each for each in await list_machines(self._client) if each.name != self._machine.name]
-                urls = [each.status.url for each in peers if each.status is not None]
-                ahead_s = await read_clocks(random.sample(urls, min(_PEERS, len(urls))), self._machine.tls)
-                offsets_s = [-each for each in ahead_s.values()]
+                names = {each.status.url: each.name for each in peers if each.status is not None}
+                ahead_s = await read_clocks(random.sample([*names], min(_PEERS, len(names))), self._machine.tls)
+                offsets_s = {names[url]: -each for url, each in ahead_s.items()}
                 self._clock = check_clock(offsets_s)
                 if not self._clock and (offsets_s or not peers):
                     polls = _CLOCK_POLLS

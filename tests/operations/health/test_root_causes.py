@@ -104,6 +104,13 @@ def test_the_cause_leads_and_no_advice_destroys_anything(case):
     assert not re.search("replace|remove|leave|confirm-dead", " ".join(screen(now)))
 
 
+@pytest.mark.parametrize(("offset_s", "says"), [(3600, "h1 or h2"), (-3600, "h2 or h1")])
+def test_two_clocks_cannot_show_which_one_is_wrong(offset_s, says):
+    now = ask_h1(2, reports("h1"), reports("h2", offset_s=offset_s), other("h3"))
+    (clock,) = (it for it in now.causes if it.kind == "clock")
+    assert f"{clock.machine} {clock.says}".startswith(f"{says} has a wrong clock")
+
+
 def test_the_cause_of_an_outage_is_marked_like_its_effects_only_in_the_text():
     now = ask_h1(0, *CASES["own clock"][1])
     assert click.unstyle(screen(now)[0]).startswith("✕ h1 has a wrong clock")

@@ -34,7 +34,7 @@ _RULES: Final = {
     "link": ("link", _CONDITION, ""),
     "mtu": ("mtu", _CONDITION, "Set the same MTU on its interfaces and its switch port"),
     "packet-loss": ("packet-loss", _CONDITION, _CABLE),
-    "clock": ("clock", "clock-skew", "Correct the time on that machine"),
+    "clock": ("clock", "clock-skew", "Correct the wrong clock"),
     "certificate": ("certificate", "certificate-expiring", ""),
     "isolated": ("isolated", _ABSENCE, "Check its firewall and its switch port, and whether the others have power"),
     "space": ("space", "plasmapoolfull", "Enlarge that drive or free up space, but never delete PlasmaCloud's files"),

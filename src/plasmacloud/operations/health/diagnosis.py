@@ -64,7 +64,11 @@ def _suspects(overview: Overview) -> set[str]:
 
 
 def _wrong_clocks(survey: Survey) -> Iterator[Condition]:
-    """Blame the clocks that differ from the median. Of two, that is the earlier one, as after a dead battery."""
+    """Blame the clocks that differ from the median.
+
+    Two clocks cannot show which is wrong. The message then stands at the earlier one, as after a dead battery, and
+    names both.
+    """
     offsets_s = {it.name: it.clock_offset_s for it in survey.machines if it.clock_offset_s is not None}
     median_s = sorted(offsets_s.values())[len(offsets_s) // 2]
     for name, offset_s in offsets_s.items():
@@ -72,6 +76,9 @@ def _wrong_clocks(survey: Survey) -> Iterator[Condition]:
             shows = f"{datetime.fromtimestamp(survey.now_s + offset_s, UTC):%Y-%m-%d %H:%M} UTC"
             off = f"{format_elapsed(int(abs(error_s) * 1e9))} {'ahead of' if error_s > 0 else 'behind'}"
             message = f"has a wrong clock: it shows {shows}, which is {off} the other machines"
+            if len(offsets_s) == 2:
+                (peer,) = offsets_s.keys() - {name}
+                message = f"or {peer} has a wrong clock: {name} shows {shows}, which is {off} {peer}"
             yield Condition(machine=name, kind="clock", message=message, command="timedatectl set-ntp true")
 
 

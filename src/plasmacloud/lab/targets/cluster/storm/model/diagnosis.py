@@ -47,8 +47,8 @@ def missed_fault(report: Report, fault: str, machines: Collection[str]) -> str:
 def false_blame(report: Report, suspects: Collection[str]) -> str:
     """Return a problem if the report blames a machine that has had no fault."""
 
-    def is_justified(cause: Report) -> bool:  # Loss on a single path does not show which end is at fault.
-        names_peer = cause["kind"] == "packet-loss" and not set(cause["says"].split()).isdisjoint(suspects)
+    def is_justified(cause: Report) -> bool:  # Neither a lossy path nor two clocks show which end is at fault.
+        names_peer = cause["kind"] in ("packet-loss", "clock") and not set(cause["says"].split()).isdisjoint(suspects)
         return names_peer or cause["machine"] in suspects
 
     blamed = [it for it in report["causes"] if not is_justified(it)]
