@@ -47,10 +47,14 @@ def test_blaming_a_healthy_machine_fails_even_beside_the_right_cause():
     assert "unreachable on h2" in false_blame(report("h1 link", "h2 unreachable"), {"h1"})
 
 
-def test_packet_loss_may_be_reported_at_the_healthy_end_only_if_it_names_the_faulty_one():
-    status = report("h2 packet-loss")
+@pytest.mark.parametrize(
+    ("kind", "says"),
+    [("packet-loss", "has packet loss to h1 on the cluster network"), ("clock", "or h1 has a wrong clock")],
+)
+def test_a_fault_between_two_machines_may_stand_at_the_healthy_one_only_if_it_names_the_faulty_one(kind, says):
+    status = report(f"h2 {kind}")
     assert false_blame(status, {"h1"})
-    status["causes"][0]["says"] = "has packet loss to h1 on the cluster network"
+    status["causes"][0]["says"] = says
     assert not false_blame(status, {"h1"})
 
 
@@ -76,6 +80,7 @@ def storm_that_reports(status, directory):
         causes=Causes(),
         disks={"web": SimpleNamespace(uuid="1")},
         facts={"vm/web": "running"},
+        is_restoring_store=False,
         consoles=SimpleNamespace(guest=lambda _: SimpleNamespace(progress_s=0)),
         plan=SimpleNamespace(threshold=lambda _: 20),
         deadline_s=60,
@@ -100,3 +105,15 @@ async def test_a_wrong_status_becomes_a_finding_of_the_round(tmp_path, fault, st
         await asyncio.sleep(seconds)
         await judge.await_diagnosis(Step(1, fault, for_s=14), ["h1"], [fault])
     assert {finding.rule for finding in storm.journal.observations.findings} == rules
+
+
+@pytest.mark.parametrize(
+    ("backup", "is_wrong"), [({"vm/1": "running"}, True), ({"vm/1": "stopped"}, False), ({}, False)]
+)
+@in_virtual_time
+async def test_a_restored_store_must_run_only_the_vms_that_ran_at_its_backup(tmp_path, backup, is_wrong):
+    judge = StatusJudge(storm := storm_that_reports(report(green=True), tmp_path))
+    storm.is_restoring_store, storm.store_backup = True, backup
+    async with running(judge.watch()):
+        await asyncio.sleep(30)
+    assert bool(storm.journal.observations.findings) == is_wrong

@@ -84,6 +84,8 @@ class Storm:
     store_backup: dict[str, Value] | None = None
     """The `facts_by_uuid` at the time of the store's latest backup."""
     store_was_restored: bool = False
+    is_restoring_store: bool = False
+    """Whether the store has gone back to `store_backup`, while `facts` is still from before that."""
     ec2_key: AccessKey | None = None
     boot_sector: bytes = BOOT_SECTOR
     is_switch_rebooting: bool = False

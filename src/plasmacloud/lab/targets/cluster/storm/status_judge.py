@@ -81,6 +81,12 @@ class StatusJudge:
             return report if "causes" in report else None
         return None
 
+    def _should_run(self, vm: str, uuid: str) -> bool:
+        """Return whether a VM is meant to run. A restored store starts only those that ran at its backup."""
+        storm = self._storm
+        is_forgotten = storm.is_restoring_store and (storm.store_backup or {}).get(f"vm/{uuid}") != RUNNING
+        return storm.facts.get(f"vm/{vm}") == RUNNING and not is_forgotten
+
     def _down_guests(self) -> set[str]:
         """Return the VMs that should run, but have been silent for too long, or have no process after a blackout.
 
@@ -88,7 +94,7 @@ class StatusJudge:
         """
         storm, now_s, down = self._storm, time.monotonic(), set()
         for vm, disk in storm.disks.items():
-            if storm.facts.get(f"vm/{vm}") != RUNNING or disk.uuid in storm.causes.started | storm.causes.moved:
+            if not self._should_run(vm, disk.uuid) or disk.uuid in storm.causes.started | storm.causes.moved:
                 self._idle_s[disk.uuid] = now_s
                 continue
             active_s = max(self._idle_s.setdefault(disk.uuid, now_s), storm.consoles.guest(disk.uuid).progress_s)

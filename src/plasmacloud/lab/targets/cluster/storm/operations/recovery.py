@@ -140,7 +140,7 @@ async def restore_store(storm: Storm, step: Step) -> None:
         await back_up_store(storm, step)
     await heal(storm)
     deployment, first = storm.deployment, step.pick("h1", "h2", "h3")
-    storm.store_was_restored = True
+    storm.store_was_restored = storm.is_restoring_store = True
     replicas = await storm.read(lambda: read_replicas(storm.api))
     networks = await _read_networks(storm)
     storm.causes.faults.append((Harm.POWER_CUT, deployment.names, storm.deadline_s))
@@ -210,6 +210,7 @@ async def _accept_restored_settings(storm: Storm, latest: dict[str, Replicas], n
     storm.journal.check("truth/restored-settings", "; ".join(problems))
     storm.facts = Facts()
     storm.facts.apply(observed)
+    storm.is_restoring_store = False
 
 
 async def _adopt_orphans(storm: Storm, disks: list[Disk]) -> None:
