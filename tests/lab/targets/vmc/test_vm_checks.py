@@ -244,9 +244,8 @@ def test_a_pause_for_the_copy_is_excused_only_if_qemu_needs_it(accelerator, qemu
 
     next_copy = msgspec.Raw(msgspec.json.encode({"generation": 3, "elapsed_ms": 700}))
     evidence.changes.append(Change(1000 * MS, 2, PREFIX + "departures/vm1", next_copy))
-    case.plan.threshold = VmMigrationUnderLoad.thresholds.get
-    migration = Mock(vm="vm1", before=Mock(generation=1), owner=Mock(generation=2))
-    suite = VmMigrationUnderLoad()
-    paused = suite.running_times([migration], evidence)
-    assert suite.check_outage(case, evidence, "running", paused, "ran again").verdict is verdict
-    assert suite.check_outage(case, evidence, "rto", [(migration, 1800)], "committed again").verdict is verdict
+    case.plan.threshold = (VmMigrationUnderLoad.thresholds | {"rto_p50_ms": 300}).get
+    case.plan.options = {"guest": "linux"}
+    migration = Mock(trial=1, vm="vm1", before=Mock(generation=1), owner=Mock(generation=2))
+    judged = VmMigrationUnderLoad().check_outages(case, [migration], evidence)
+    assert {it.name: it.verdict for it in judged} == {"running": verdict, "rto": verdict}

@@ -112,9 +112,11 @@ class LinuxSuite(VmHostDeath):
         """Return the time until each VM ran again."""
         return until_running(recoveries, evidence)
 
-    def check_outage(self, case: Case, evidence: Evidence, name: str, times: Times, event: str) -> Check:
-        """Compare the times until ``event`` with the limits of the check ``name``."""
-        return check_times(case, name, times, event)
+    def check_outages(self, case: Case, recoveries: list[Failover], evidence: Evidence) -> list[Check]:
+        """Return the checks of the times until each VM ran again, and until its application wrote again."""
+        return _check_outages(
+            case, self.running_times(recoveries, evidence), self.writing_times(case, recoveries, evidence)
+        )
 
     def writing_times(self, case: Case, recoveries: list[Failover], evidence: Evidence) -> Times:
         """Return the time until each guest's application wrote again."""
@@ -171,10 +173,8 @@ class LinuxSuite(VmHostDeath):
             ]
         else:
             data = [vm_checks.check_rpo(recoveries, evidence), vm_checks.check_one_writer(recoveries, evidence)]
-        wrote = "committed again" if _is_linux(case.plan) else "wrote again"
         return [
-            self.check_outage(case, evidence, "running", self.running_times(recoveries, evidence), "ran again"),
-            self.check_outage(case, evidence, "rto", self.writing_times(case, recoveries, evidence), wrote),
+            *self.check_outages(case, recoveries, evidence),
             *data,
             *self.reference_checks(case, directory, evidence),
             vm_checks.check_runs_once(evidence),
@@ -286,12 +286,14 @@ class VmMigrationUnderLoad(LinuxSuite):
     def running_times(self, recoveries: list[Failover], evidence: Evidence) -> Times:
         return paused_by_migration(recoveries, evidence)
 
-    def check_outage(self, case: Case, evidence: Evidence, name: str, times: Times, event: str) -> Check:
+    def check_outages(self, case: Case, recoveries: list[Failover], evidence: Evidence) -> list[Check]:
         if not (qemu := pausing_qemu(evidence)):
-            return check_times(case, name, times, event)
-        rest: Times = [(each, None if ms is None else ms - copy_ms(evidence, each)) for each, ms in times]
-        check = check_times(case, name, rest, event)
-        return replace(check, measured=f"{check.measured}, without the copy: QEMU {qemu} {PAUSES}")
+            return super().check_outages(case, recoveries, evidence)
+        pauses = self.running_times(recoveries, evidence)
+        running: Times = [(each, None if ms is None else ms - copy_ms(evidence, each)) for each, ms in pauses]
+        gaps_ms = dict(vm_checks.tick_gaps_ms(case, evidence, without_copy=True))
+        judged = _check_outages(case, running, [(each, gaps_ms.get(each.trial)) for each in recoveries])
+        return [replace(it, measured=f"{it.measured}, without the copy: QEMU {qemu} {PAUSES}") for it in judged]
 
     def writing_times(self, case: Case, recoveries: list[Failover], evidence: Evidence) -> Times:
         gaps_ms = dict(vm_checks.tick_gaps_ms(case, evidence))
@@ -302,6 +304,11 @@ class VmMigrationUnderLoad(LinuxSuite):
 
     def headline(self, judgement: ScenarioResult) -> str:
         return headline(judgement, "live migration")
+
+
+def _check_outages(case: Case, running: Times, writing: Times) -> list[Check]:
+    wrote = "committed again" if _is_linux(case.plan) else "wrote again"
+    return [check_times(case, "running", running, "ran again"), check_times(case, "rto", writing, wrote)]
 
 
 def _dropped_unsynced_data(judgement: ScenarioResult) -> bool:
