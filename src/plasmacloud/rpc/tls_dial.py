@@ -11,6 +11,7 @@ from functools import partial
 from plasmacloud.base.staggered_race import AllFailed, first_of
 from plasmacloud.base.tls import ClientTls
 from plasmacloud.base.tls_errors import AlertCallback, describe_tls_error
+from plasmacloud.rpc.loop_socket import for_loop
 from plasmacloud.rpc.tls_listener import write_final_bytes
 
 
@@ -42,14 +43,11 @@ async def secure(connection: socket.socket, protocol: asyncio.Protocol, tls: Cli
     The socket is closed on failure or cancellation. The host name is not verified, so the caller must check the peer's
     certificate itself.
     """
-    AlertCallback(lambda alert, _: write_final_bytes(connection, alert))
+    context, passed = tls.context, for_loop(connection)
+    AlertCallback(lambda alert, _: write_final_bytes(passed, alert))
     try:
         await asyncio.get_running_loop().create_connection(
-            lambda: protocol, sock=connection, ssl=tls.context, server_hostname=""
+            lambda: protocol, sock=passed, ssl=context, server_hostname=""
         )
     except ConnectionError as error:
-        connection.close()
         raise ConnectionError(f"{describe_tls_error(error)}; check that the peer uses TLS on this port") from error
-    except BaseException:
-        connection.close()
-        raise

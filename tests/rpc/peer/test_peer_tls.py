@@ -14,6 +14,7 @@ from peer_members import Member, RawDialer, fully_connected, run, steady_options
 from plasmacloud.base import pki as pki_module
 from plasmacloud.base.pki import init_authority, issue
 from plasmacloud.base.tls import ClientTls, ServerTls, TlsFiles
+from plasmacloud.rpc import tls_dial
 from plasmacloud.rpc.peer.certificate import ALPN
 from plasmacloud.rpc.peer.wire import PeerClaim, PeerRefusal, RefusalCode, decode_refusal
 from plasmacloud.rpc.tls_listener import TlsListener
@@ -65,6 +66,24 @@ async def start_and_connect(one: Member, two: Member) -> None:
     await two.start()
     one.knows(2, two.port)
     two.knows(1, one.port)
+
+
+def test_an_unexpected_error_does_not_end_the_dialling(pki, logged, monkeypatch):
+    errors = [RuntimeError("unexpected")]
+
+    async def connect(host, port):
+        if errors:
+            raise errors.pop()
+        return await tls_dial.connect(host, port)
+
+    async def scenario():
+        one, two = tls_member(pki, 1, "one"), tls_member(pki, 2, "two")
+        await start_and_connect(one, two)
+        await wait_until_async(lambda: fully_connected(one, 2) and fully_connected(two, 1))
+
+    monkeypatch.setattr("plasmacloud.rpc.peer.transport.connect", connect)
+    run(scenario)
+    assert any("internal error" in line for line in logged)
 
 
 def test_frames_pass_in_both_directions(pki: Path) -> None:

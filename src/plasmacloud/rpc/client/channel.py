@@ -29,6 +29,7 @@ from plasmacloud.rpc.deadlines import DeadlineWheel
 from plasmacloud.rpc.grpc_framing import decode_metadata, encode_metadata, format_timeout
 from plasmacloud.rpc.h2.headers import encode_field, encode_fields
 from plasmacloud.rpc.limits import CLIENT_LIMITS, ChannelOptions, Limits
+from plasmacloud.rpc.loop_socket import for_loop
 from plasmacloud.rpc.status import Execution, RpcError, StatusCode
 
 _MAX_CACHED_BLOCKS: Final = 1024
@@ -268,7 +269,7 @@ class Channel:
                 _, connection = await loop.create_connection(protocol, *address, ssl=context, server_hostname=name)
             else:
                 async with asyncio.timeout(self.options.connect_timeout_s):  # Later SYNs would come seconds apart.
-                    monitored = await connect_monitored(address, self.options.connect_timeout_s)
+                    monitored = for_loop(await connect_monitored(address, self.options.connect_timeout_s))
                 with contextlib.suppress(RuntimeError):  # The attempt has just ended, and this task will be cancelled.
                     limit.reschedule(loop.time() + self.options.tls_handshake_timeout_s)
                 _, connection = await loop.create_connection(

@@ -14,6 +14,7 @@ from plasmacloud.rpc.client.channel import Channel
 from plasmacloud.rpc.client.connection import ClientConnection
 from plasmacloud.rpc.deadlines import DeadlineWheel
 from plasmacloud.rpc.limits import ChannelOptions
+from plasmacloud.rpc.loop_socket import for_loop
 from plasmacloud.rpc.server.connection import ServerConnection
 
 if TYPE_CHECKING:
@@ -47,7 +48,7 @@ class LocalChannel(Channel):
                 each.setblocking(False)
             await loop.connect_accepted_socket(self._accept, theirs)
             _, connection = await loop.create_unix_connection(
-                lambda: ClientConnection(self, self.limits, self.options, wheel), sock=ours
+                lambda: ClientConnection(self, self.limits, self.options, wheel), sock=for_loop(ours)
             )
         except BaseException:
             ours.close()

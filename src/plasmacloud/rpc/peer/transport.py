@@ -368,6 +368,8 @@ class PeerTransport:
             self._note_error(peer, "handshake timed out" if link.remote != "?" else "connection timed out")
         except (OSError, UnicodeError) as error:  # UnicodeError: an invalid host name
             self._note_error(peer, describe(error))
+        except Exception:  # Without further attempts, this member would never reach the peer again.
+            log.error("dialling a peer failed with an internal error", address=peer.address, exc_info=True)
         finally:
             if not link.over:
                 link.give_up()
