@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 import aiohttp
 import msgspec
 
+from plasmacloud.base.loop_socket import new_loop_socket
 from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.common.http_api.http_client import parse_url, proxy_for, trusting
@@ -53,7 +54,7 @@ class MetricsRemote:
         trust = tls or (trusting(account.ca) if parse_url(account.url).secure else True)
         timeout = aiohttp.ClientTimeout(sock_connect=10, sock_read=300)
         self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(ssl=trust), headers=headers, timeout=timeout
+            connector=aiohttp.TCPConnector(ssl=trust, socket_factory=new_loop_socket), headers=headers, timeout=timeout
         )
 
     async def __aenter__(self) -> Self:

@@ -8,10 +8,10 @@ import asyncio
 import socket
 from functools import partial
 
+from plasmacloud.base.loop_socket import for_loop
 from plasmacloud.base.staggered_race import AllFailed, first_of
 from plasmacloud.base.tls import ClientTls
 from plasmacloud.base.tls_errors import AlertCallback, describe_tls_error
-from plasmacloud.rpc.loop_socket import for_loop
 from plasmacloud.rpc.tls_listener import write_final_bytes
 
 

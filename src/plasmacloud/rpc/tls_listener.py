@@ -82,6 +82,10 @@ class TlsListener:
                 log.warning("cannot accept connections", reason=error.strerror)
                 await asyncio.sleep(_ACCEPT_RETRY_S)
                 continue
+            except Exception:  # An escaping error would leave the port bound, with nobody accepting.
+                log.error("accepting a connection failed with an internal error; retrying", exc_info=True)
+                await asyncio.sleep(_ACCEPT_RETRY_S)
+                continue
             if len(self._handshakes) >= self._max_handshakes:
                 next(iter(self._handshakes)).cancel()
             task = self._loop.create_task(self._let_in(connection, str(Address(*address[:2]))))

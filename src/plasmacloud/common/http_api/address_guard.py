@@ -9,6 +9,8 @@ from collections.abc import Callable
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Any, Final
 
+from plasmacloud.base.loop_socket import new_loop_socket
+
 _EC2_METADATA: Final = ip_address("fd00:ec2::254")
 
 
@@ -38,11 +40,11 @@ def refusal(text: str, owns: Callable[[IPv4Address | IPv6Address], bool] = is_ow
 
 def guarded_socket(info: tuple[int, int, int, str, tuple[Any, ...]]) -> socket.socket:
     """Create the socket for a result of ``getaddrinfo``. Raises `OSError` if its address is refused."""
-    family, kind, protocol, _, (host, *_) = info
+    host = info[4][0]
     try:
         why = refusal(host)
     except ValueError:
         why = f"{host} is not an IP address in its usual notation"
     if why:
         raise OSError(errno.EACCES, why)
-    return socket.socket(family, kind, protocol)
+    return new_loop_socket(info)

@@ -18,6 +18,7 @@ import msgspec
 
 from plasmacloud.base.address import is_loopback
 from plasmacloud.base.errors import ConfigError, reported_as
+from plasmacloud.base.loop_socket import new_loop_socket
 from plasmacloud.common.http_api.http_session import Attempt, HttpFailed, open_session
 
 MAX_ANSWER_BYTES = 64 << 20
@@ -106,7 +107,7 @@ async def reusing_connections(idle_s: float) -> AsyncIterator[None]:
 
     Tasks that are created in the block share its connections, so they must end before it does.
     """
-    async with open_session(aiohttp.TCPConnector(keepalive_timeout=idle_s)) as session:
+    async with open_session(aiohttp.TCPConnector(keepalive_timeout=idle_s, socket_factory=new_loop_socket)) as session:
         token = _shared_session.set(session)
         try:
             yield

@@ -15,6 +15,7 @@ import aiohttp
 from yarl import URL
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.base.loop_socket import new_loop_socket
 
 _MAX_HEADER_BYTES = 64 << 10
 
@@ -132,7 +133,7 @@ def open_session(connector: aiohttp.BaseConnector | None = None) -> aiohttp.Clie
     trace.on_connection_create_end.append(_connected)
     trace.on_connection_reuseconn.append(_connected)
     return aiohttp.ClientSession(
-        connector=connector,
+        connector=connector or aiohttp.TCPConnector(socket_factory=new_loop_socket),
         timeout=aiohttp.ClientTimeout(),
         cookie_jar=aiohttp.DummyCookieJar(),
         skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),

@@ -23,6 +23,7 @@ import aiohttp
 from yarl import URL
 
 from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError, StorageError, reported_as
+from plasmacloud.base.loop_socket import new_loop_socket
 from plasmacloud.common.http_api.http_client import parse_url, proxy_for, trusting
 from plasmacloud.common.s3_protocol.accounts import S3Account, S3Path
 from plasmacloud.common.s3_protocol.documents import document, fields, parse
@@ -72,7 +73,7 @@ class S3Client:
         self._host = url.netloc
         self.origin = f"{'https' if url.secure else 'http'}://{url.netloc}"
         self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(ssl=tls),
+            connector=aiohttp.TCPConnector(ssl=tls, socket_factory=new_loop_socket),
             timeout=aiohttp.ClientTimeout(sock_connect=10, sock_read=timeout_s),
             auto_decompress=False,
         )

@@ -16,6 +16,7 @@ from functools import partial
 from types import TracebackType
 from typing import Final
 
+from plasmacloud.base.loop_socket import for_loop
 from plasmacloud.base.slow_peer import is_delivered
 from plasmacloud.base.staggered_race import AllFailed, first_of
 from plasmacloud.base.tasks import retrieve_exception
@@ -29,7 +30,6 @@ from plasmacloud.rpc.deadlines import DeadlineWheel
 from plasmacloud.rpc.grpc_framing import decode_metadata, encode_metadata, format_timeout
 from plasmacloud.rpc.h2.headers import encode_field, encode_fields
 from plasmacloud.rpc.limits import CLIENT_LIMITS, ChannelOptions, Limits
-from plasmacloud.rpc.loop_socket import for_loop
 from plasmacloud.rpc.status import Execution, RpcError, StatusCode
 
 _MAX_CACHED_BLOCKS: Final = 1024

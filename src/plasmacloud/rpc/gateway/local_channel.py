@@ -9,12 +9,12 @@ import asyncio
 import socket
 from typing import TYPE_CHECKING, Final
 
+from plasmacloud.base.loop_socket import for_loop
 from plasmacloud.rpc.client.addresses import NumericAddress
 from plasmacloud.rpc.client.channel import Channel
 from plasmacloud.rpc.client.connection import ClientConnection
 from plasmacloud.rpc.deadlines import DeadlineWheel
 from plasmacloud.rpc.limits import ChannelOptions
-from plasmacloud.rpc.loop_socket import for_loop
 from plasmacloud.rpc.server.connection import ServerConnection
 
 if TYPE_CHECKING:

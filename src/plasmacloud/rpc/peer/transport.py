@@ -368,8 +368,11 @@ class PeerTransport:
             self._note_error(peer, "handshake timed out" if link.remote != "?" else "connection timed out")
         except (OSError, UnicodeError) as error:  # UnicodeError: an invalid host name
             self._note_error(peer, describe(error))
-        except Exception:  # Without further attempts, this member would never reach the peer again.
-            log.error("dialling a peer failed with an internal error", address=peer.address, exc_info=True)
+        except Exception as error:  # An escaping error would end the dial task permanently.
+            peer.last_error = f"internal error: {error}"
+            if self._logged.is_new(peer.member_id, "dial", peer.last_error):
+                member = f"{peer.member_id:016x}"
+                log.error("dialling a peer failed with an internal error; retrying", member=member, exc_info=True)
         finally:
             if not link.over:
                 link.give_up()

@@ -17,6 +17,7 @@ from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import InvalidStatus, WebSocketException
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.base.loop_socket import new_loop_socket
 from plasmacloud.base.printable import without_commands
 from plasmacloud.base.staggered_race import AllFailed
 from plasmacloud.cli.common.cloud.api_target import ApiTarget
@@ -90,7 +91,7 @@ class _Connector(aiohttp.TCPConnector):
     """Remembers its connections, because aiohttp forgets one that it has begun to close."""
 
     def __init__(self) -> None:
-        super().__init__()
+        super().__init__(socket_factory=new_loop_socket)
         self.transports = weakref.WeakSet[asyncio.Transport]()
 
     async def connect(self, *args: Any, **kwargs: Any) -> aiohttp.connector.Connection:
