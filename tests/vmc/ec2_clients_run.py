@@ -140,7 +140,10 @@ def lose_and_restore(client: Client, name: str) -> None:
     """Restore a VM that was deleted so long ago that the EC2 API has dropped its records."""
     plasma, vm, place = client.cluster.plasma, f"{name}@{PROJECT}", str(client.directory.parent / "backups")
     plasma("backup", "run", "--unencrypted", place, "--vms", vm)
-    plasma("vm", "delete", vm, "--force")
+    plasma("vm", "delete", vm, "--force", "--purge")
+    client.cluster.wait("only the kept volume is left", lambda: len(left := client.vms()) == 1 and name not in left)
+    (holder,) = client.vms()
+    plasma("vm", "delete", f"{holder}@{PROJECT}", "--purge")
     for kind in ("i-", "vol-"):
         plasma("kv", "del", f"/plasmacloud/ec2/v1/{PROJECT}/{kind}", "--prefix")
     print(plasma("backup", "restore-vm", place, vm, "--start").strip(), flush=True)
