@@ -4,10 +4,14 @@ import asyncio
 import re
 from unittest import mock
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 from project_scenes import DIRECTORY, seen_by, two_projects
 
+from plasmacloud.backup.catalog.entries import Entry
+from plasmacloud.backup.records import Backup
+from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.problems import Problem
 from plasmacloud.common.network_model.state import trial_key
 from plasmacloud.common.tasks.records import TaskRecord
@@ -15,19 +19,24 @@ from plasmacloud.console.server import audience
 from plasmacloud.console.server.live import LivePages
 from plasmacloud.console.server.viewers import query_routes
 from plasmacloud.console.web import activity_page
+from plasmacloud.console.web.forms import choices
 from plasmacloud.console.web.forms.catalog import FORMS
 from plasmacloud.console.web.forms.dialog import render_dialog
 from plasmacloud.console.web.layout import document
 from plasmacloud.console.web.pages import draw
+from plasmacloud.console.web.search import search
 from plasmacloud.console.web.visible_context import visible_context
 from plasmacloud.identity.actor import Actor
 from plasmacloud.identity.records import ApiToken
+from plasmacloud.vmc.model.incidents import Incident, Recovery, RecoveryState
 from plasmacloud.vmc.model.records import POOLS, Move
 from plasmacloud.vmc.service.tasks import Task
+from plasmacloud.vmc.service.trash import TrashEntry
 from support.permissions import denied
 
 GUEST = Actor.of("guest", lambda: DIRECTORY)
 WHOLE_CLUSTER = "@[*]"
+DELETED_VM = TrashEntry(id="1", kind="vm", vm="former@shop", uuid="", pool="", disks={}, deleted_ns=1, expires_ns=None)
 
 
 @pytest.fixture(scope="module")
@@ -66,13 +75,17 @@ def assert_needs(permission, is_shown):
         ("owner", "/objects", "Create bucket", "s3.admin @shop"),
         ("owner", "/projects", "oncall", "iam.bind @shop"),
         ("auditor", "/projects", "oncall", f"iam.read {WHOLE_CLUSTER}"),
+        ("root", "/activity", 'class="audit-log"', f"audit.read {WHOLE_CLUSTER}"),
+        ("owner", "/vms", "former@shop", "vm.read former@shop"),
+        ("owner", "/vms", 'data-form="trash restore"', "vm.put former@shop"),
+        ("owner", "/vms", 'data-form="trash purge"', "vm.delete former@shop"),
     ],
 )
 def test_a_part_of_a_page_needs_its_permission(story, user, path, text, permission):
     directory = replace(DIRECTORY, api_tokens={"t": ApiToken(id="t", user="guest", digest="")})
 
     def is_shown():
-        scene = seen_by(story, user, directory)
+        scene = seen_by(story, user, directory, trash=lambda: [DELETED_VM])
         return text in document(draw(path, scene), scene)
 
     assert_needs(permission, is_shown)
@@ -115,6 +128,40 @@ def test_cancelling_a_task_is_offered_only_with_its_permission(story, monkeypatc
 def test_a_cluster_with_only_the_default_project_is_hidden_without_a_role_in_it(story):
     directory = replace(DIRECTORY, projects={"default": DIRECTORY.projects["default"]})
     assert_needs("vm.read @default", lambda: seen_by(story, "wall", directory).sees_cluster)
+
+
+@pytest.mark.parametrize("path", ["/hosts/h1", "/storage"])
+def test_the_graphs_of_hosts_and_pools_need_a_global_role_even_with_only_the_default_project(story, path):
+    directory = replace(DIRECTORY, projects={"default": DIRECTORY.projects["default"]})
+    scenes = [seen_by(story, user, directory) for user in ("auditor", "wall")]
+    assert ['class="graphs"' in document(draw(path, scene), scene) for scene in scenes] == [True, False]
+
+
+def test_the_search_finds_a_deleted_vm_only_with_its_read_permission(story):
+    assert_needs("vm.read former@shop", lambda: search(seen_by(story, "owner", trash=lambda: [DELETED_VM]), "former"))
+
+
+def test_only_an_administrator_of_the_cluster_is_offered_the_backups_of_deleted_vms(story):
+    backup = Backup(name="b", taken_ns=1, machine="h1", release="", size_bytes=1, sha256="", identity="1" * 32)
+    entry = Entry(place="/mnt/nas", folder="vms/former@shop", count=1, newest=backup)
+    view = {entry.keys[0]: mock.Mock(value=msgspec.json.encode(entry))}
+    assert_needs(f"cluster.admin {WHOLE_CLUSTER}", lambda: choices.deleted_vms(seen_by(story, "root", view=view), {}))
+
+
+def test_the_form_of_a_group_reveals_its_members_only_to_a_reader_of_iam(story):
+    current = FORMS["iam group set"].current
+    assert current(seen_by(story, "auditor"), {"name": "shop"}) == {"members": "guest"}
+    with pytest.raises(ConfigError, match="no group"):
+        current(seen_by(story, "owner"), {"name": "shop"})
+
+
+def test_an_incident_does_not_name_a_vm_that_a_policy_hides_from_a_global_reader(story):
+    returns = tuple(Recovery(vm=name, way=RecoveryState.BACK) for name in ("web@shop", "vault@rival"))
+    incident, whole = Incident(host="h1", began_ns=1, detected_ns=2, returns=returns), seen_by(story, "root")
+    whole = replace(whole, overview=replace(whole.overview, incidents=(incident,)))
+    with denied("vm.read vault@rival"):
+        (seen,) = visible_context(whole, Actor.of("auditor", lambda: DIRECTORY), DIRECTORY).overview.incidents
+    assert seen.returns == returns[:1]
 
 
 def test_the_data_behind_the_pages_has_nothing_of_another_project(story):
