@@ -12,24 +12,32 @@ from vm_cluster import Cluster
 from plasmacloud.client import KeyValue
 from plasmacloud.common.network_model import records as network
 from plasmacloud.common.network_model.state import NetworkState
-from plasmacloud.common.network_model.topology import Network, Topology
+from plasmacloud.common.network_model.topology import LoadBalancer, Network, Topology
 from plasmacloud.common.network_model.visibility import visible_state
 from plasmacloud.common.tasks.records import TaskRecord
 from plasmacloud.identity.actor import Actor
 from plasmacloud.identity.decisions import Decision
 from plasmacloud.identity.records import PROJECTS, Project
 from plasmacloud.operations.api import examination, status_routes
+from plasmacloud.operations.api.state_reader import read_state
+from plasmacloud.operations.health import published
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.doctor_checks import DoctorInputs
+from plasmacloud.operations.health.hidden_names import HiddenNames, Subjects
+from plasmacloud.operations.health.overview import build_overview
 from plasmacloud.operations.health.snapshot import SnapshotReader
+from plasmacloud.vmc.api import trash_routes
+from plasmacloud.vmc.api.usage import render_balancers
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.drives import DriveStatus, FileSystemUsage, VolumeMove
 from plasmacloud.vmc.model.image_catalog import IMAGES
+from plasmacloud.vmc.model.incidents import INCIDENTS, Incident, Recovery, RecoveryState
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.replica_status import REBALANCES, Rebalance, ReplicaMove, ReplicaStatus
 from plasmacloud.vmc.model.scrubs import DataDamage, Problem, ScrubRun, ScrubStatus, ScrubSubject
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot
 from plasmacloud.vmc.model.storage_records import Copies, DiskServer, PoolRecord, RestoreProgress, ResyncProgress
+from plasmacloud.vmc.model.trash import TrashedVm
 from plasmacloud.vmc.service.double_loss import DoubleLoss
 from plasmacloud.vmc.service.events import InventoryEvent
 from plasmacloud.vmc.service.host_details import HostDetails
@@ -58,6 +66,7 @@ def view_of(values):
 
 MEMBER = actor_with(lambda _, project: project in ("shop", "blog"))
 ADMIN = actor_with(lambda *_: True)
+ALL_BUT_RIVAL = actor_with(lambda _, project: project != "rival")
 
 SIZES = dict.fromkeys(NAMES, 1)
 POOL = PoolRecord(
@@ -98,6 +107,7 @@ NETWORKS = {
     network.PATHS + "h1": network.PathReport(responders={"public": "the next hop of a router of rival"}),
     network.STATUS + "h2": "a damaged record that names web@rival",
 }
+BALANCERS = {network.TOPOLOGY: Topology(balancer=dict.fromkeys(NAMES, LoadBalancer("192.0.2.1", 80, ("a",))))}
 RECORDS = {
     "VMs": {records.VMS + name: {} for name in NAMES} | {"/unknown-kind": "web@rival"},
     "cloud-init": {records.SEEDS + name: {} for name in NAMES},
@@ -133,6 +143,7 @@ FILTERS = {
     **{kind: lambda actor, values=values: visible_view(view_of(values), actor) for kind, values in RECORDS.items()},
     "network state": lambda actor: visible_state(NetworkState(view_of(NETWORKS)), actor).view,
     "network members": lambda actor: list(visible_state(NetworkState(view_of(RECORDS["VMs"])), actor).view),
+    "balancer metrics": lambda actor: render_balancers(NetworkState(view_of(BALANCERS)), actor),
     "inventory": lambda actor: visible_inventory(INVENTORY, actor),
     "replication": lambda actor: visible_replicas(ReplicaStatus({"s1": SERVER}, COPIES, {"default": REBALANCE}), actor),
     "events": lambda actor: list(visible_events([InventoryEvent(kind="vm", name=it, what="") for it in NAMES], actor)),
@@ -157,6 +168,72 @@ def test_a_task_is_hidden_without_the_read_permission_of_its_service(kind, subje
     tasks = [TaskRecord(id="", kind=kind, subject="a", subject_type=subject_type)]
     assert visible_tasks(tasks, ADMIN, {}) == tasks
     assert visible_tasks(tasks, actor_with(lambda action, _: action != permission), {}) == []
+
+
+def test_a_global_reader_does_not_see_the_task_of_a_metrics_tenant_that_a_policy_hides():
+    tasks = [TaskRecord(id="", kind="restore", subject=name, subject_type="tenant") for name in ALL_PROJECTS]
+    assert [task.subject for task in visible_tasks(tasks, ALL_BUT_RIVAL, {})] == ["shop", "blog"]
+
+
+def test_only_a_global_reader_sees_an_incident_and_it_names_no_hidden_vm():
+    returns = tuple(Recovery(vm=name, way=RecoveryState.BACK) for name in NAMES)
+    view = view_of({INCIDENTS + "h1": Incident(host="h1", began_ns=1, detected_ns=2, returns=returns)})
+    assert not visible_view(view, MEMBER)
+    (seen,) = visible_view(view, ALL_BUT_RIVAL).values()
+    assert msgspec.json.decode(seen.value, type=Incident).returns == returns[:2]
+
+
+def test_a_risk_does_not_name_an_image_that_a_policy_hides_from_a_global_reader():
+    risk = Risk(kind=Kind.IMAGES, machine="h1", why="it has the only copy of gold@rival", images=("gold@rival",))
+    outlook = Outlook(may_die=False, store_waits_for=[], hosts=[], others=[risk])
+    assert ["gold" in repr(visible_outlook(outlook, actor)) for actor in (ADMIN, ALL_BUT_RIVAL)] == [True, False]
+
+
+@pytest.mark.parametrize(
+    ("permission", "redacted"),
+    [("image.read", "[hidden] is on lan@shop"), ("network.read", "gold@shop is on [hidden]")],
+)
+def test_a_finding_names_an_image_or_a_network_only_with_its_read_permission(permission, redacted):
+    subjects = Subjects(images=["gold@shop"], network_resources=["lan@shop"])
+    hidden = HiddenNames.of(subjects, actor_with(lambda action, _: action != permission))
+    assert hidden.redact_text("gold@shop is on lan@shop") == redacted
+
+
+def test_an_overview_that_was_published_without_subjects_is_not_given_to_a_user_with_a_hidden_vm(monkeypatch):
+    cluster = Cluster(1)
+    cluster.launch("web@rival")
+    snapshot = SnapshotReader().read(cluster.store.view, None, 0, None)
+    monkeypatch.setattr(Subjects, "of", lambda _: Subjects())
+    monkeypatch.setattr(published, "_wait_for_assessor", AsyncMock(return_value=True))
+    stored = mock.Mock(value=published.encode_overview(snapshot, build_overview(snapshot)))
+    client = mock.Mock(get=AsyncMock(return_value=mock.Mock(first=stored, header=mock.Mock(raft_term=0))))
+    answers = [asyncio.run(published.read_published(client, None, actor)) for actor in (ADMIN, ALL_BUT_RIVAL)]
+    assert [answer is not None for answer in answers] == [True, False]
+
+
+def test_a_record_of_the_cluster_is_hidden_if_it_names_a_project_that_a_policy_hides():
+    actor = Actor("ann", lambda _, project, __: Decision(allowed=project != "rival", why=""), lambda: [*ALL_PROJECTS])
+    assert list(visible_view(view_of({f"/unknown-kind/{n}": name for n, name in enumerate(NAMES)}), actor)) == [
+        "/unknown-kind/0",
+        "/unknown-kind/1",
+    ]
+
+
+def test_the_state_of_one_vm_is_marked_as_complete_only_for_a_reader_of_all_projects():
+    states = [
+        asyncio.run(read_state(VirtualClient(), actor, ["inventory"], vm="web@shop")) for actor in (ADMIN, MEMBER)
+    ]
+    assert [state.complete for state in states] == [True, False]
+
+
+def test_only_an_administrator_of_the_cluster_sees_the_trash_of_a_deleted_project(monkeypatch):
+    spec = records.VmSpec(name="web@shop", uuid="1" * 32, image="blank")
+    trashed = TrashedVm(id="1", spec=spec, vm=spec.name, deleted_ns=1, store_id=0)
+    stored = {records.VMS + spec.name: spec, trashed.key: trashed}
+    client = VirtualClient({key: msgspec.json.encode(value) for key, value in stored.items()})
+    monkeypatch.setattr(trash_routes, "actor_of", lambda actor: actor)
+    actors = ADMIN, actor_with(lambda action, _: action != "cluster.admin")
+    assert [len(asyncio.run(trash_routes._read_visible(client, actor))) for actor in actors] == [1, 0]
 
 
 def test_only_a_reader_of_all_projects_learns_which_two_machines_would_lose_disks():
@@ -185,7 +262,7 @@ def test_the_status_does_not_name_a_vm_that_a_policy_hides_from_a_global_reader(
     cluster.settle()
     client = VirtualClient({key: kv.value for key, kv in cluster.store.view.items()})
     monkeypatch.setattr(status_routes, "actor_of", lambda actor: actor)
-    actors = ADMIN, actor_with(lambda _, project: project != "rival")
+    actors = ADMIN, ALL_BUT_RIVAL
     reports = [asyncio.run(status_routes.get_status.fn(client, mock.Mock(), each)) for each in actors]
     assert ["rival" in repr(each) for each in reports] == [True, False]
 
@@ -236,7 +313,7 @@ def test_the_doctor_reports_the_problem_of_a_hidden_vm_without_its_name(monkeypa
     monkeypatch.setattr(examination, "gather_inputs", AsyncMock(return_value=DoctorInputs(now_s=0)))
     monkeypatch.setattr(examination, "run_checks", lambda _: [finding])
     monkeypatch.setattr(status_routes, "actor_of", lambda actor: actor)
-    actors = ADMIN, actor_with(lambda _, project: project != "rival")
+    actors = ADMIN, ALL_BUT_RIVAL
     whole, redacted = (asyncio.run(status_routes.run_doctor.fn(None, mock.Mock(), each)) for each in actors)
     assert (whole[-1], redacted[-1].says, len(redacted)) == (finding, finding.says, len(whole))
     assert "rival" not in repr(redacted)
