@@ -3,6 +3,7 @@
 import asyncio
 import dataclasses
 import shlex
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -19,16 +20,24 @@ from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import Owner, Phase, VmSpec
 from plasmacloud.vmc.model.replica_status import ReplicaStatus
 from plasmacloud.vmc.model.storage_records import Copies, DiskServer
+from plasmacloud.vmc.service.slowness import collection
 from plasmacloud.vmc.service.slowness.collection import evidence_of
 from plasmacloud.vmc.service.slowness.diagnosis import diagnose
 from plasmacloud.vmc.service.slowness.evidence import Drive, Evidence, Outcome
 from plasmacloud.vmc.service.slowness.rates import VmUsage
+from plasmacloud.vmc.service.vms.errors import NoSuchVm
 from plasmacloud.vmc.storage.builtin.server.load_history import LoadHistory
 
 MIB = 1 << 20
 DB, SECRET = "db@shop", "secret@bank"
 TENANT = Actor("sam", lambda _action, project, _name: Decision(allowed=project == "shop", why=""))
 FAST, BUSY = DriveUse(2.0, 5000, 1.5, 40 * MIB), DriveUse(8.0, 400, 7.5, 4 * MIB)
+
+
+def user_without(action: str, vm: str) -> Actor:
+    return Actor(
+        "ann", lambda asked, project, name: Decision(allowed=(asked, f"{name}@{project}") != (action, vm), why="")
+    )
 
 
 def usage(latency_s: float = 0.001, **waits: float | None) -> VmUsage:
@@ -100,6 +109,15 @@ def test_each_cause_is_named_with_its_command_and_a_tenant_learns_no_neighbour(k
     assert [each.kind for each in answer.causes] == [kind]
     assert not any(word in msgspec.json.encode(answer) for word in (b"secret", b"bank"))
     assert answer.causes[0].command == "" or DB in answer.causes[0].command
+
+
+@pytest.mark.parametrize(
+    ("kind", "action", "vm"),
+    [("cpu-limit", "vm.put", DB), ("swap", "vm.migrate", DB), ("disk-neighbour", "vm.read", SECRET)],
+)
+def test_a_command_is_not_advised_to_a_user_who_lacks_one_of_its_permissions(kind: str, action: str, vm: str) -> None:
+    (cause,) = diagnose(dataclasses.replace(CALM, **CASES[kind][0]), user_without(action, vm)).causes
+    assert (cause.kind, cause.advice, cause.command) == (kind, "Ask an operator of the cluster for help.", "")
 
 
 @pytest.mark.parametrize(
@@ -198,6 +216,16 @@ def test_the_samples_of_release_0_7_give_not_measured_and_no_wait_metric() -> No
     assert answer.says == "Not measured: n1 runs a release that does not measure waits."
     assert {line.share for line in answer.waits} == {None}
     assert b"wait" not in render_usage(inventory, replicas, {"n1": report}, TENANT)
+
+
+def test_the_hint_for_a_misspelled_name_suggests_no_hidden_vm(monkeypatch: pytest.MonkeyPatch) -> None:
+    def hint(actor: Actor) -> str:
+        with pytest.raises(NoSuchVm) as refusal:
+            asyncio.run(collection.why_slow(None, "secre@bank", 30, None, actor))
+        return refusal.value.hint
+
+    monkeypatch.setattr(collection, "read_cluster", AsyncMock(return_value=cluster()))
+    assert [SECRET in hint(actor) for actor in (UNRESTRICTED, user_without("vm.read", SECRET))] == [True, False]
 
 
 def test_only_the_volumes_on_the_same_drive_are_neighbours() -> None:

@@ -18,6 +18,7 @@ from plasmacloud.vmc.model.devices import Devices, Disk
 from plasmacloud.vmc.model.ec2_keys import instance_id, prefix_of
 from plasmacloud.vmc.model.records import VMS, VmSpec
 from plasmacloud.vmc.model.trash import is_trashed
+from plasmacloud.vmc.service.vms import deletion
 from plasmacloud.vmc.service.vms.checks import check_name
 from support.virtual_time import in_virtual_time
 
@@ -120,4 +121,15 @@ async def test_kept_volumes_stay_visible_to_a_user_who_may_use_only_the_name_of_
     with pytest.raises(Problem):
         await wait_for_name(call, "web")
     await wait_for_name(await call_of(cloud), "web")
+    assert only_vm(cloud).name.startswith("web-volumes-")
+
+
+@in_virtual_time
+async def test_a_deletion_does_not_free_a_kept_volume_from_a_policy():
+    cloud = VirtualCloud(add_disk, write(VOLUME_KEY, Record(vm=UUID, disk="data", device="/dev/sdb", keep=True)))
+    ann, spec = user(lambda action, name: (action, name) != ("vm.export", "web")), cloud.spec
+    with pytest.raises(Problem, match="denied"):
+        await deletion.delete(cloud, "web", purge=True, actor=ann)
+    assert (cloud.spec, cloud.keys(TERMINATIONS)) == (spec, [])
+    await deletion.delete(cloud, "web", purge=True, actor=user(lambda *_: True))
     assert only_vm(cloud).name.startswith("web-volumes-")
