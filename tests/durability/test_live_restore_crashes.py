@@ -10,6 +10,7 @@ from replica_rig import BLOCK, OPEN, checksum, write
 from plasmacloud.vmc.model.live_restores import ARRIVALS
 from plasmacloud.vmc.storage.builtin.engine import volume_checksums
 from plasmacloud.vmc.storage.builtin.engine.arrivals import HEADER_BYTES, Arrivals, begin_restore
+from plasmacloud.vmc.storage.shared.block_crcs import CRC_BYTES
 from plasmacloud.vmc.storage.shared.nbd import wire
 
 BLOCKS = 3
@@ -72,10 +73,12 @@ def test_a_guests_write_and_a_fill_survive_together_with_their_bits(crashes, gro
 
 
 def test_a_hole_arrives_without_a_write_only_once_it_is_durable(crashes, group):
+    size_bytes = BLOCK // CRC_BYTES * BLOCK  # The CRCs must become a hole too, which needs a whole page of them.
+    group.grow(group.volumes[""], size_bytes)
     arrivals = begin(group, "first")
     with crashes.recording(("first", "???")):
-        assert not group.write(OPEN, group.volumes[""], 0, BLOCKS * BLOCK, None, int)
-        assert arrivals.list_missing("", 0, BLOCKS * BLOCK, is_empty=True)[0] == []
+        assert not group.write(OPEN, group.volumes[""], 0, size_bytes, None, int)
+        assert arrivals.list_missing("", 0, size_bytes, is_empty=True)[0] == []
         crashes.acknowledge(("", "..."))
     crashes.verify(lambda: recover(crashes))
 
