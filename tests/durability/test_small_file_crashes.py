@@ -7,6 +7,8 @@ from unittest.mock import AsyncMock, Mock, patch
 import pytest
 
 from plasmacloud.backup.encryption import make_key
+from plasmacloud.backup.files.entries import FileEntry
+from plasmacloud.backup.files.extraction import extract
 from plasmacloud.base.files.durable_file import durable_file
 from plasmacloud.base.files.identity import accept_replacement, claim, claim_locally
 from plasmacloud.base.files.machine_roster import write_roster
@@ -31,13 +33,26 @@ from plasmacloud.operations.maintenance import installation
 from plasmacloud.prismnet import membership
 from plasmacloud.prismnet.credentials import Credentials
 from plasmacloud.vmc.host.keeper.last_run import LastRun
+from plasmacloud.vmc.host.passthrough.drive_users import DriveUse, forget_uses, record_use
+from plasmacloud.vmc.model.host_devices import HostDevice
 from plasmacloud.vmc.model.records import GapKind
 from plasmacloud.vmc.storage.shared.ceph.pool_files import write_config
+
+DRIVE_USE = DriveUse(HostDevice(name="stick", bus="usb", id="0781:5581", serial="S1"), "shop")
 
 
 def save_download(root):
     with private_file(root / "snapshot") as file:
         file.write(b"data")
+
+
+def fetch_files(root):
+    async def records():
+        yield FileEntry(name="etc", kind="directory", mode=0o755)
+        yield FileEntry(name="etc/hosts", kind="file", size_bytes=4, mode=0o644)
+        yield b"data"
+
+    asyncio.run(extract(records(), root / "new" / "target", pytest.fail))
 
 
 def probe_flushes(root):
@@ -94,7 +109,10 @@ WRITERS = {
     "network keys": Credentials("authority", "certificate", "key").write_to,
     "Ceph pool": lambda root: write_config(root / "pool", {"pool": "rbd"}),
     "download": save_download,
+    "fetched files": fetch_files,
     "flush probe": probe_flushes,
+    "used drive": lambda root: record_use(root, DRIVE_USE),
+    "erased drive": lambda root: (record_use(root, DRIVE_USE), forget_uses(root, "S1")),
 }
 
 

@@ -16,6 +16,7 @@ import msgspec
 
 from plasmacloud.backup.files.entries import Failure, FileEntry, Record, is_name, to_bytes
 from plasmacloud.base.errors import ConfigError, StorageError, reported_as
+from plasmacloud.base.files.durable_file import create_directory_durably
 
 _DIRECTORY: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 _NEW_FILE: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL
@@ -87,7 +88,7 @@ class _Extraction:
         name = to_bytes(text)
         if not self._open:
             check_unused(self._target, name)
-            self._target.mkdir(parents=True, exist_ok=True)
+            create_directory_durably(self._target)
             self._open.append((FileEntry(name="", kind="unknown"), os.open(self._target, os.O_RDONLY | os.O_DIRECTORY)))
             self._result.path = str(self._target / text)
         elif not parent:
