@@ -97,7 +97,15 @@ def test_a_file_leaves_the_inbox_only_when_its_copy_is_durable_and_does_not_retu
     crashes.verify(lambda: read_image(images))
 
 
-def test_an_old_image_keeps_its_checksums_throughout_its_conversion(crashes, images):
+@pytest.mark.parametrize("is_own_file_system", [False, True])
+def test_an_old_image_keeps_its_checksums_throughout_its_conversion(crashes, images, monkeypatch, is_own_file_system):
+    def link_within_images(source, target, link=os.link):
+        if "image-checksums" in str(source):
+            raise OSError(errno.EXDEV, os.strerror(errno.EXDEV))
+        link(source, target)
+
+    if is_own_file_system:
+        monkeypatch.setattr(os, "link", link_within_images)
     (copy := SharingCopy(file := images / "debian.raw", 0)).write(0, FIRST)
     copy.finish()
     (crashes.root / "image-checksums").mkdir()

@@ -246,6 +246,19 @@ async def test_the_mark_can_be_lifted_beside_a_secondary_of_the_previous_release
         assert marks(primary) == {Provenance.ORIGINAL}
 
 
+@asynchronous
+async def test_a_repair_is_durable_on_an_unmarked_secondary_once_the_mark_is_lifted(crashes):
+    async with after_the_loss(crashes.root, IN_SYNC, mask=255) as (primary, secondary):
+        await compare(primary, secondary)
+        volume = (group := primary.files.group).volumes[""]
+        volume.set_provenance(Provenance.DERIVED)
+        with crashes.recording(OLD[:BLOCK]):
+            assert not group.write(OPEN, volume, 0, BLOCK, NEW, int)
+            await asyncio.to_thread(mark_all, group, volume, group.links(volume), Provenance.ORIGINAL)
+            crashes.acknowledge(NEW)
+    crashes.verify(lambda: secondary.path.read_bytes()[:BLOCK], lambda allowed, it: len(allowed) > 1 or it == NEW)
+
+
 def test_an_upgrade_marks_only_the_volumes_whose_checksums_the_previous_release_derived(tmp_path):
     files = open_files(tmp_path)
     volumes = [files.create(name, SIZE) for name in ("", "data")]
