@@ -16,7 +16,6 @@ from functools import partial
 from types import TracebackType
 from typing import Final
 
-from plasmacloud.base.loop_socket import for_loop
 from plasmacloud.base.slow_peer import is_delivered
 from plasmacloud.base.staggered_race import AllFailed, first_of
 from plasmacloud.base.tasks import retrieve_exception
@@ -268,6 +267,8 @@ class Channel:
             if context is None or self.options.tls_handshake_timeout_s is None:
                 _, connection = await loop.create_connection(protocol, *address, ssl=context, server_hostname=name)
             else:
+                from plasmacloud.base.loop_socket import for_loop  # Commands without TLS need not load it.
+
                 async with asyncio.timeout(self.options.connect_timeout_s):  # Later SYNs would come seconds apart.
                     monitored = for_loop(await connect_monitored(address, self.options.connect_timeout_s))
                 with contextlib.suppress(RuntimeError):  # The attempt has just ended, and this task will be cancelled.
