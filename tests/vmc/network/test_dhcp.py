@@ -1,7 +1,9 @@
 """How a guest learns its address."""
 
 import asyncio
+import contextlib
 import shutil
+import socket
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
@@ -14,7 +16,9 @@ from plasmacloud.vmc.model.guest_addresses import address_of
 from plasmacloud.vmc.network import dhcp
 from plasmacloud.vmc.network.control_protocol import NicLink, SwitchSpec
 from plasmacloud.vmc.network.dhcp import answer, is_from_server
+from plasmacloud.vmc.network.guest_port import GuestPort
 from plasmacloud.vmc.network.switch import Switch
+from support.virtual_time import in_virtual_time
 from support.wait import DEADLINE_S
 
 CARD = bytes.fromhex("525400aabbcc")
@@ -105,6 +109,37 @@ def test_busybox_udhcpc_gets_a_lease(kernel_guest: Callable[..., tuple[str, ...]
         return said
 
     assert asyncio.run(test()).split() == [b"10.170.187.204", b"255.0.0.0", b"4294967295"]
+
+
+async def replies_to_a_quick_client(other_server: bool) -> list[int]:
+    """Send a DISCOVER every 0.1 s for two seconds, and return the types of the switch's replies."""
+    theirs = answer(asked(DISCOVER), "172.20.0.5/28").frame
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as nic:
+        nic.setblocking(False)
+        nic.bind("g1.nic")
+        port, frames = GuestPort("g1", lambda *_: None), []
+        for _ in range(20):
+            nic.sendto(asked(DISCOVER), "g1.port")
+            await asyncio.sleep(0.1)
+            if other_server:
+                port.send(b"", theirs, None)
+            with contextlib.suppress(BlockingIOError):
+                while True:
+                    frames.append(nic.recv(2000))
+        port.close()
+    return [told(frame)[0] for frame in frames if frame != theirs]
+
+
+@in_virtual_time
+async def test_a_client_that_asks_again_within_the_delay_gets_offers(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert set(await replies_to_a_quick_client(other_server=False)) == {2}
+
+
+@in_virtual_time
+async def test_the_switch_makes_no_offer_if_another_server_answers_first(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert await replies_to_a_quick_client(other_server=True) == []
 
 
 def test_on_a_described_network_it_gets_the_address_and_the_mask_of_its_record() -> None:

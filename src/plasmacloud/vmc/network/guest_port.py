@@ -43,7 +43,8 @@ class GuestPort:
         self._guest, self._here = f"{path}.nic", Path(f"{path}.port")
         self._receive = receive
         self._connecting: asyncio.TimerHandle | None = None
-        self._answering: asyncio.TimerHandle | None = None  # the pending DHCP reply
+        self._answering: asyncio.TimerHandle | None = None  # sends `_reply`
+        self._reply = b""
         self._waiting: deque[bytes] = deque()
         self._waiting_bytes = 0
         self._most_waiting_bytes = WAITING_BYTES
@@ -105,10 +106,19 @@ class GuestPort:
             watch(self._socket, callback)
 
     def _answer(self, answer: dhcp.Answer) -> None:
-        """Schedule a DHCP reply, with a delay that lets the user's own DHCP server answer first."""
+        """Send a DHCP reply, after a delay that lets the user's own DHCP server answer first.
+
+        A further request replaces the reply but does not restart the delay, or a quick client would never get one.
+        """
+        self._reply = answer.frame
+        if answer.at_once:
+            self._send_answer()
+        elif self._answering is None:
+            self._answering = asyncio.get_running_loop().call_later(_OTHERS_ANSWER_S, self._send_answer)
+
+    def _send_answer(self) -> None:
         self._drop_answer()
-        wait_s = 0.0 if answer.at_once else _OTHERS_ANSWER_S
-        self._answering = asyncio.get_running_loop().call_later(wait_s, self.send, b"", answer.frame, None)
+        self.send(b"", self._reply, None)
 
     def _drop_answer(self) -> None:
         if self._answering is not None:
