@@ -48,7 +48,7 @@ _KERNEL_ARGUMENTS: Final = (
     "edd=off",  # The kernel need not ask the BIOS about disks.
     # A busy or paused host must not look like broken hardware to the guest.
     "no_timer_check",
-    "tsc=reliable",
+    "tsc=unstable",  # A busy host can make the kernel miscalibrate the TSC many times over, so it is not the clock.
     "nowatchdog",
     "rcupdate.rcu_cpu_stall_suppress=1",
     # The rest saves boot time under emulation. The guest runs nothing but its own script.
