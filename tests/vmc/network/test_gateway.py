@@ -19,10 +19,10 @@ from support.wait import DEADLINE_S, wait_until_async
 ADDRESS = "10.0.0.7"
 
 
-async def ask(port: int) -> tuple[str, bytes]:
+async def ask(port: int, address: str = ADDRESS) -> tuple[str, bytes]:
     """Return the gateway's response, and the web page that is then fetched through it."""
     reader, writer = await asyncio.open_unix_connection("gw.gate")
-    writer.write(f"{ADDRESS} {port}\n".encode())
+    writer.write(f"{address} {port}\n".encode())
     problem = (await reader.readline()).decode().strip()
     if not problem:
         writer.write(b"GET /page HTTP/1.0\r\n\r\n")
@@ -67,6 +67,7 @@ def test_a_port_of_a_guest_is_reached_from_its_host(
             page = await wait_until_async(fetch_page, tolerate=OSError)
             assert page.endswith((tmp_path / "page").read_bytes())
             assert await ask(81) == ("Connection refused", b"")
+            assert await ask(80, "10.0.0.8") == ("No route to host", b"")
         switch.apply(SwitchSpec())
 
     try:

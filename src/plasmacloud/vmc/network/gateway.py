@@ -67,6 +67,7 @@ def _create_nic(guest: str) -> int:
         fcntl.ioctl(control, _SIOCSIFADDR, _ADDRESS.pack(name, socket.AF_INET, 0, own.packed))
         fcntl.ioctl(control, _SIOCSIFNETMASK, _ADDRESS.pack(name, socket.AF_INET, 0, own.netmask.packed))
         set_up(control, _NIC_NAME)
+        set_up(control, "lo")  # The kernel reports an address that no guest has by an ICMP message to itself.
     os.set_blocking(tap, False)
     return tap
 
