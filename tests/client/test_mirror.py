@@ -62,6 +62,25 @@ def test_changed_ignores_keys_outside_the_mirror(store: Store) -> None:
     run_with_client(store, work)
 
 
+def test_a_mirror_reloads_its_keys_after_an_unexpected_error(store: Store) -> None:
+    async def work(client: Client) -> None:
+        errors, told = [KeyError("a bug in a subscriber")], set()
+
+        def subscriber(keys) -> None:
+            if keys and errors:
+                raise errors.pop()
+            told.update(keys)
+
+        async with client.mirror(["failing/"]) as mirror:
+            mirror.subscribe(subscriber)
+            await client.put("failing/missed", "")
+            later = await client.put("failing/later", "")
+            assert await mirror.reached(later.header.revision, DEADLINE_S)
+            assert told == set(mirror.view) == {"failing/missed", "failing/later"}
+
+    run_with_client(store, work)
+
+
 def test_a_mirror_reaches_revisions_that_change_only_other_keys(store: Store) -> None:
     async def work(client: Client) -> None:
         await client.put("m3/key", "")
