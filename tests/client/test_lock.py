@@ -4,11 +4,12 @@ import asyncio
 import subprocess
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
+from unittest.mock import patch
 
 import pytest
 from client_calls import run_with_client
 
-from plasmacloud.client import Client, DeadlineExceeded, LockHeld, NotExecuted, Txn, put
+from plasmacloud.client import Client, DeadlineExceeded, LockHeld, NotExecuted, RequestRefused, StatusCode, Txn, put
 from reference_etcd import etcd_binary
 from support.store import Store
 from support.wait import DEADLINE_S, wait_until_async
@@ -53,6 +54,17 @@ def test_the_fence_holds_only_while_the_lock_is_held(store: Store) -> None:
             assert (await client.txn(Txn().when(held.fence).then(put("by-the-holder", "1")))).succeeded
         assert held.lost.is_set()
         assert not (await client.txn(Txn().when(held.fence).then(put("by-the-holder", "2")))).succeeded
+
+    run_with_client(store, work)
+
+
+def test_a_holder_that_may_not_watch_its_key_gives_up_the_lock(store: Store) -> None:
+    async def work(client: Client) -> None:
+        denied = RequestRefused("permission denied", code=StatusCode.PERMISSION_DENIED, reason="permission denied")
+        with patch.object(client, "watch", side_effect=denied):
+            async with client.lock("unwatched-lock", ttl_s=TTL_S) as held:
+                await asyncio.wait_for(held.lost.wait(), DEADLINE_S)
+        assert not (await client.get("unwatched-lock/", prefix=True)).kvs
 
     run_with_client(store, work)
 

@@ -145,8 +145,12 @@ class KeyQueue:
                 await asyncio.sleep(_PAUSE_S)
 
     async def _watch_own_key(self, key: bytes, lease: Lease) -> None:
-        await self._until_gone(key)
-        lease.give_up("its lock or election key was deleted")
+        try:
+            await self._until_gone(key)
+        except Exception as error:  # noqa: BLE001 - the holder would not notice a deletion of its key
+            lease.give_up(f"its lock or election key cannot be watched: {error}")
+        else:
+            lease.give_up("its lock or election key was deleted")
 
     async def _until_gone(self, key: bytes) -> None:
         """Wait until ``key`` does not exist. Keys are never recreated, because their names contain the lease ID."""
