@@ -28,3 +28,6 @@ def test_a_shared_pool_is_ready_once_its_own_standby_record_exists(tmp_path):
         assert "nor stands by" in problem_with(address=other, stands_in_for="n1")
         assert "nor stands by" in problem_with(address=own)
         assert problem_with(address=own, stands_in_for="n1") == ""
+        for damaged in (b"{", b"[]"):
+            client.put(f"{SERVERS}default/another", damaged)
+            assert asyncio.run(probe()) == ""

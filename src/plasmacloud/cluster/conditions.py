@@ -16,6 +16,8 @@ from plasmacloud.base import pki
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.file_worker import FileWorker
 from plasmacloud.base.process_info import command_line
+from plasmacloud.base.supervised import supervised
+from plasmacloud.base.tasks import run_all
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.client import Client, ClientError
@@ -155,13 +157,18 @@ class MachineChecks:
 
     async def run(self) -> None:
         """Run until cancelled."""
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._check_locally())
-            tasks.create_task(self._compare_clocks())
-            tasks.create_task(self._check_space())
-            tasks.create_task(self._check_backup_space())
-            tasks.create_task(self._speed.run())
-            await publish_conditions(self._client, self._machine.name, "machine", lambda: self._local + self._clock)
+        jobs = {
+            "checking the roles and the certificate": self._check_locally,
+            "comparing clocks": self._compare_clocks,
+            "checking the free space": self._check_space,
+            "checking the backups' free space": self._check_backup_space,
+            "timing the drives": self._speed.run,
+            "publishing the machine's conditions": self._publish,
+        }
+        await run_all(*(supervised(what, job) for what, job in jobs.items()))
+
+    async def _publish(self) -> None:
+        await publish_conditions(self._client, self._machine.name, "machine", lambda: self._local + self._clock)
 
     async def _check_space(self) -> None:
         def poll() -> None:

@@ -7,6 +7,7 @@ role may read it. The `member_routes` are for machines only.
 
 import asyncio
 import contextlib
+import functools
 import time
 from typing import Any, cast
 
@@ -22,6 +23,8 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.metrics import CONTENT_TYPE
 from plasmacloud.base.problems import CONFLICT, FORBIDDEN, NOT_FOUND, OUTCOME_UNKNOWN, UNAUTHENTICATED, Problem
 from plasmacloud.base.signals import stop_on_signals
+from plasmacloud.base.supervised import supervised
+from plasmacloud.base.tasks import in_background
 from plasmacloud.client import Client, ClientError
 from plasmacloud.cluster.acceptance.messages import FLUSH_ROUTE
 from plasmacloud.cluster.conditions import MachineChecks
@@ -58,6 +61,18 @@ from plasmacloud.identity.certificate_callers import NotAllowed, admit_monitor
 from plasmacloud.identity.verifier import Stale, Verifier, open_verifier_at_once
 
 _MAX_BODY_BYTES = 64 * 1024
+_JOBS = {
+    "registering the machine": keep_registered,
+    "following the store's endpoints": keep_endpoints,
+    "recording the machine's address": keep_address,
+    "keeping the store's leader off the witness": keep_leader_off_witness,
+    "publishing the working links": keep_link_peers,
+    "raising the release level": keep_release_level,
+    "assigning the store's members": keep_store_members,
+    "copying the list of machines": keep_roster,
+    "ending the hold on replicas": keep_releasing_replicas,
+    "renewing the certificate": keep_certificate,
+}
 
 log = get_logger("cluster")
 
@@ -229,24 +244,7 @@ async def serve(client: Client, machine: Machine, access: Access, *, insecure: b
         http = HttpServer(make_app(client, machine, access, insecure=insecure, verifier=verifier), access.tls)
         stop_on_signals(http.stop, log=log)
         log.info("serving", url=machine.url)
-        beside = [
-            asyncio.create_task(keep_registered(client, machine)),
-            asyncio.create_task(MachineChecks(client, machine).run()),
-            asyncio.create_task(keep_endpoints(client, machine)),
-            asyncio.create_task(keep_address(client, machine)),
-            asyncio.create_task(keep_leader_off_witness(client, machine)),
-            asyncio.create_task(keep_link_peers(client, machine)),
-            asyncio.create_task(keep_release_level(client, machine)),
-            asyncio.create_task(keep_store_members(client, machine)),
-            asyncio.create_task(keep_roster(client, machine)),
-            asyncio.create_task(keep_releasing_replicas(client, machine)),
-            asyncio.create_task(keep_certificate(client, machine)),
-        ]
-        try:
+        jobs = (supervised(what, functools.partial(job, client, machine)) for what, job in _JOBS.items())
+        async with in_background(*jobs, MachineChecks(client, machine).run()):
             await asyncio.ensure_future(http.serve(sockets=[listener]))
-        finally:
-            for task in beside:
-                task.cancel()
-            with contextlib.suppress(ClientError):
-                await asyncio.gather(*beside, return_exceptions=True)
     log.info("stopped")

@@ -6,9 +6,9 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from statistics import median_low
 from typing import Any, Final, TypeVar
 
-from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.supervised import supervised
 from plasmacloud.client import Client, ClientError, Leadership, RequestRefused
 
 T = TypeVar("T")
@@ -54,19 +54,8 @@ async def run_as_leader(
 
 async def repeat(what: str, step: Callable[[], Awaitable[object]], every_s: float) -> None:
     """Run ``step`` repeatedly, with a pause in between, until cancelled. Failures are logged, not raised."""
-    said = ""
     while True:
-        try:
-            await step()
-            said = ""
-        except Exception as error:
-            if str(error) != said:
-                log.error(
-                    f"{what} failed; retrying",
-                    problem=str(error),
-                    exc_info=not isinstance(error, PlasmaError | OSError),
-                )
-            said = str(error)
+        await supervised(what, step, every_s)
         await asyncio.sleep(every_s)
 
 

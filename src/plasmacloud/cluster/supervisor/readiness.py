@@ -153,9 +153,13 @@ async def _on_any_member(members: Sequence[str], check: Callable[[str], Awaitabl
 
 
 async def _read(member: str, tls: TlsFiles | None, **bounds: str) -> list[dict[str, Any]]:
-    """Return the JSON records at a ``key``, or from there to ``range_end``. Raises `PlasmaError`."""
+    """Return the intact JSON records at a ``key``, or from there to ``range_end``. Raises `PlasmaError`."""
     question = msgspec.json.encode({name: base64.b64encode(key.encode()).decode() for name, key in bounds.items()})
     answer = await ask("POST", f"{member}/v3/kv/range", tls, question)
     if answer.status != 200:
         raise HttpFailed(f"{member}: status {answer.status}", sent=True)
-    return [msgspec.json.decode(base64.b64decode(kv["value"])) for kv in answer.json().get("kvs") or ()]
+    records: list[dict[str, Any]] = []
+    for kv in answer.json().get("kvs") or ():
+        with contextlib.suppress(msgspec.DecodeError):  # A damaged record registers nobody.
+            records.append(msgspec.json.decode(base64.b64decode(kv["value"]), type=dict[str, Any]))
+    return records

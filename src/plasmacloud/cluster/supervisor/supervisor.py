@@ -20,6 +20,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.memory.oom_score import PROTECTED, set_oom_score
 from plasmacloud.base.restart_policy import describe_ending
 from plasmacloud.base.signals import stop_on_signals
+from plasmacloud.base.supervised import supervised
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.units import format_duration
 from plasmacloud.base.waiting import until_tick_s, wait_for_event
@@ -365,7 +366,7 @@ class Supervisor:
         Each occasional probe opens a new connection, which also checks the listener and its certificate.
         """
         async with reusing_connections(idle_s=3 * _TEST_S):
-            await self._probe_forever(role)
+            await supervised(f"probing the role {role.name}", lambda: self._probe_forever(role))
 
     async def _probe_forever(self, role: Role) -> None:
         process, was_ready = self._processes[role.name], 0  # was_ready is the PID last seen ready
@@ -389,7 +390,7 @@ class Supervisor:
     async def _restart_when_hung(self, role: Role) -> None:
         """Kill the role whenever it has hung. It is then restarted as after a crash."""
         async with reusing_connections(idle_s=2 * liveness.INTERVAL_S):
-            await self._watch_for_hangs(role)
+            await supervised(f"watching the role {role.name}", lambda: self._watch_for_hangs(role))
 
     async def _watch_for_hangs(self, role: Role) -> None:
         process, watch = self._processes[role.name], None

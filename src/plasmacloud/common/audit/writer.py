@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.supervised import supervised
 from plasmacloud.base.waiting import wait_for_event
 from plasmacloud.client import Client, ClientError, DeadlineExceeded, OutcomeUnknown, RequestRefused, Unavailable
 from plasmacloud.client.calls import NO_SPACE
@@ -136,7 +137,7 @@ async def _put_idempotent(client: Client, key: str, value: bytes) -> None:
 async def open_audit(client: Client, service: str) -> AsyncIterator[Audit]:
     """Yield an audit writer whose background task runs for the duration of the block."""
     audit = Audit(service, client)
-    writing = asyncio.ensure_future(audit.write(client))
+    writing = asyncio.ensure_future(supervised("writing the audit log", lambda: audit.write(client)))
     try:
         yield audit
     finally:

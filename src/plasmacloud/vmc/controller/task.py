@@ -2,9 +2,11 @@
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 
 from plasmacloud.base.store_keys import MAINTENANCE
-from plasmacloud.base.tasks import cancel_all, in_background
+from plasmacloud.base.supervised import supervised
+from plasmacloud.base.tasks import cancel_all, run_all
 from plasmacloud.client import Client, ClientError, Leadership, Mirror, RequestRefused, StatusCode
 from plasmacloud.control.loop import Companion, ElectedLoop
 from plasmacloud.vmc.controller.reconciler import Controller
@@ -35,9 +37,10 @@ async def run_controller(
     )
 
     async def accompany(client: Client, leadership: Leadership) -> None:
-        jobs = complete_terminations(client, leadership), expire_trash(client, leadership)
-        async with in_background(*jobs) as (terminations, _):
-            await (terminations if companion is None else companion(client, leadership))
+        jobs: dict[str, Companion] = {"completing deletions": complete_terminations, "emptying the trash": expire_trash}
+        if companion is not None:
+            jobs["tracking tasks"] = companion
+        await run_all(*(supervised(what, partial(job, client, leadership)) for what, job in jobs.items()))
 
     loop = ElectedLoop(
         client,
@@ -47,7 +50,11 @@ async def run_controller(
         prefixes=[PREFIX],
         reconciler=controller,
     )
-    jobs = maintenance.watch(client), alerts.publish(client), _follow_leases(client, controller.absences)
+    jobs = (
+        supervised("watching the maintenance lock", partial(maintenance.watch, client)),
+        supervised("publishing alerts", partial(alerts.publish, client)),
+        supervised("following the hosts' leases", partial(_follow_leases, client, controller.absences)),
+    )
     tasks = [asyncio.create_task(job) for job in jobs]
     try:
         await loop.run()

@@ -16,6 +16,7 @@ from plasmacloud.base.descriptors import raise_descriptor_limit
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.memory.allocator import keep_large_buffers
 from plasmacloud.base.signals import stop_on_signals
+from plasmacloud.base.supervised import supervised
 from plasmacloud.base.tasks import cancel_all, run_until_first_ends
 from plasmacloud.base.tls import ServerTls, TlsFiles
 from plasmacloud.client import Client
@@ -185,7 +186,7 @@ async def _serve(config: PoolConfig, client: Client, qemu: Qemu, spawner: Spawne
         async with serving_requests(
             client, record, handler.answer, listen=config.images, advertise=config.advertise_images, tls=server_tls
         ):
-            following = asyncio.create_task(catalog.follow())  # Its failure must not stop the disks.
+            following = asyncio.create_task(supervised("replicating images", catalog.follow))
             try:
                 await run_until_first_ends(server.run(), keep_level(client))
             finally:
