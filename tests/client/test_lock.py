@@ -15,6 +15,7 @@ from support.store import Store
 from support.wait import DEADLINE_S, wait_until_async
 
 TTL_S = 600
+DENIED = RequestRefused("permission denied", code=StatusCode.PERMISSION_DENIED, reason="permission denied")
 
 
 def test_the_lock_is_granted_in_arrival_order(store: Store) -> None:
@@ -58,13 +59,25 @@ def test_the_fence_holds_only_while_the_lock_is_held(store: Store) -> None:
     run_with_client(store, work)
 
 
-def test_a_holder_that_may_not_watch_its_key_gives_up_the_lock(store: Store) -> None:
+def test_a_holder_whose_watch_is_refused_keeps_the_lock_until_its_key_is_deleted(store: Store) -> None:
     async def work(client: Client) -> None:
-        denied = RequestRefused("permission denied", code=StatusCode.PERMISSION_DENIED, reason="permission denied")
-        with patch.object(client, "watch", side_effect=denied):
-            async with client.lock("unwatched-lock", ttl_s=TTL_S) as held:
+        with patch.object(client, "watch", side_effect=DENIED) as watch:
+            async with client.lock("unwatched-lock", ttl_s=TTL_S) as held, asyncio.timeout(DEADLINE_S):
+                while watch.call_count < 2:
+                    assert not held.lost.is_set()
+                    await asyncio.sleep(0.05)
+                await client.delete("unwatched-lock/", prefix=True)
+                await held.lost.wait()
+
+    run_with_client(store, work)
+
+
+def test_a_holder_that_may_not_read_its_key_gives_up_the_lock(store: Store) -> None:
+    async def work(client: Client) -> None:
+        with patch.object(client, "get", side_effect=DENIED):
+            async with client.lock("unread-lock", ttl_s=TTL_S) as held:
                 await asyncio.wait_for(held.lost.wait(), DEADLINE_S)
-        assert not (await client.get("unwatched-lock/", prefix=True)).kvs
+        assert not (await client.get("unread-lock/", prefix=True)).kvs
 
     run_with_client(store, work)
 

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from plasmacloud.client.client import Client
 
 _PAUSE_S: Final = 0.1
+_POLL_S: Final = 1.0
 
 T = TypeVar("T")
 
@@ -148,7 +149,7 @@ class KeyQueue:
         try:
             await self._until_gone(key)
         except Exception as error:  # noqa: BLE001 - the holder would not notice a deletion of its key
-            lease.give_up(f"its lock or election key cannot be watched: {error}")
+            lease.give_up(f"its lock or election key cannot be read: {error}")
         else:
             lease.give_up("its lock or election key was deleted")
 
@@ -159,18 +160,28 @@ class KeyQueue:
                 answer = await self._client.get(key)
                 if not answer.kvs:
                     return
-                async with self._client.watch(key, start_revision=answer.header.revision) as watch:
-                    watch.continue_from(answer.header.revision, answer.first)
-                    async for batch in watch:
-                        if any(event.kind is EventKind.DELETE for event in batch.events):
-                            return
-            except Compacted:
-                continue
+                if await self._sees_deletion(answer):
+                    return
             except RequestRefused:
                 raise
             except ClientError as error:
                 log.debug("lock or election request failed; retrying", queue=self.name, problem=str(error))
                 await asyncio.sleep(_PAUSE_S)
+
+    async def _sees_deletion(self, read: RangeResult) -> bool:
+        """Watch the key that was just read. Return False if the caller has to read it again."""
+        try:
+            async with self._client.watch(read.kvs[0].key, start_revision=read.header.revision) as watch:
+                watch.continue_from(read.header.revision, read.first)
+                async for batch in watch:
+                    if any(event.kind is EventKind.DELETE for event in batch.events):
+                        return True
+        except Compacted:
+            pass
+        except RequestRefused as error:  # for example, by a member that has too many watches
+            log.debug("cannot watch a lock or election key; polling", queue=self.name, problem=str(error))
+            await asyncio.sleep(_POLL_S)
+        return False
 
 
 def _found(answer: TxnResult, at: int) -> KeyValue | None:
