@@ -3,7 +3,7 @@
 import asyncio
 import random
 from itertools import pairwise
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 from client_calls import current_member, repeat_until_known, run_with_client
@@ -64,21 +64,26 @@ def test_changed_ignores_keys_outside_the_mirror(store: Store) -> None:
 
 def test_a_mirror_reloads_its_keys_after_an_unexpected_error(store: Store) -> None:
     async def work(client: Client) -> None:
-        errors, told = [KeyError("a bug in a subscriber")], set()
-
-        def subscriber(keys) -> None:
-            if keys and errors:
-                raise errors.pop()
-            told.update(keys)
-
-        async with client.mirror(["failing/"]) as mirror:
-            mirror.subscribe(subscriber)
-            await client.put("failing/missed", "")
-            later = await client.put("failing/later", "")
-            assert await mirror.reached(later.header.revision, DEADLINE_S)
-            assert told == set(mirror.view) == {"failing/missed", "failing/later"}
+        await client.put("failing/deleted", "")
+        with patch.object(client, "watch", side_effect=KeyError("a bug")) as watch:
+            async with client.mirror(["failing/"]) as mirror:
+                await client.txn(Txn().then(delete("failing/deleted"), put("failing/new", "")))
+                async with asyncio.timeout(DEADLINE_S):
+                    while list(mirror.view) != ["failing/new"]:
+                        await mirror.changed(mirror.revision)
+        assert watch.called
 
     run_with_client(store, work)
+
+
+def test_a_failing_subscriber_hides_no_change_from_the_others() -> None:
+    mirror, part, told = Mirror(Mock(), [""]), Mirror(Mock(), [""]), []
+    mirror._show(1, {b"deleted": Mock()})
+    mirror._add_part(part)
+    mirror.subscribe(Mock(side_effect=[None, KeyError("a bug")]))
+    mirror.subscribe(told.append)
+    mirror._show(2, {b"deleted": None})
+    assert (told[1:], list(part.view), part.revision) == ([["deleted"]], [], 2)
 
 
 def test_a_mirror_reaches_revisions_that_change_only_other_keys(store: Store) -> None:
