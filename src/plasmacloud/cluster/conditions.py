@@ -153,6 +153,7 @@ class MachineChecks:
         self._local: list[Condition] = []
         self._clock: list[Condition] = []
         self._space, self._backup_space = SpaceCheck(), SpaceCheck()
+        self._space_worker, self._backup_space_worker = FileWorker(), FileWorker()
         self._speed = DriveSpeedCheck(machine.run_dir)
 
     async def run(self) -> None:
@@ -178,10 +179,9 @@ class MachineChecks:
                     surveys.append(encryption.survey(command_line(role.pid) for role in state.roles))
 
         surveys: list[dict[str, bool]] = []
-        worker = FileWorker()
         while True:
             await asyncio.sleep(_SPACE_POLL_S)
-            await asyncio.wrap_future(worker.submit(poll))
+            await asyncio.wrap_future(self._space_worker.submit(poll))
             if surveys:
                 self._machine.encrypted.clear()
                 self._machine.encrypted.update(surveys.pop())
@@ -193,10 +193,9 @@ class MachineChecks:
             if (state := read_state(self._machine.run_dir)) is not None:
                 self._backup_space.poll(role_directories(state, ["backup"]))
 
-        worker = FileWorker()
         while True:
             await asyncio.sleep(_SPACE_POLL_S)
-            await asyncio.wrap_future(worker.submit(poll))
+            await asyncio.wrap_future(self._backup_space_worker.submit(poll))
 
     async def _check_locally(self) -> None:
         roles, machine = RoleCheck(), self._machine

@@ -20,6 +20,7 @@ from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.release_levels import LEVEL, PREVIOUS_LEVEL, encode_registration
+from plasmacloud.base.tasks import run_all
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.client import Client, ClientError
@@ -180,7 +181,7 @@ async def keep_release_level(client: Client, machine: Machine) -> None:
 async def keep_link_peers(client: Client, machine: Machine) -> None:
     """Tell the link prober which machines the cluster has, and publish which links work, until cancelled."""
     if (links := machine.links) is not None and links.is_running:
-        await asyncio.gather(
+        await run_all(
             _persist("cannot update the peers of the link probes", lambda: links.follow_machines(client), _LOOK_S),
             links.publish_working_links(client),
         )
@@ -200,7 +201,7 @@ async def keep_store_members(client: Client, machine: Machine) -> None:
         if (state := read_state(machine.run_dir)) is not None and any(role.name == "store" for role in state.roles):
             await adjust_members(client, machine.name)
 
-    await asyncio.gather(
+    await run_all(
         _persist("cannot adjust the store's membership", adjust, CHECK_S),
         _persist(
             "cannot change the store role", lambda: follow_assignment(client, machine.name, machine.run_dir), _LOOK_S
