@@ -75,7 +75,7 @@ class TerminalReporter:
     is_flag=True,
     help="Use mutual TLS for clients and between nodes; certificates are created in DATA_DIR/pki.",
 )
-@duration_option("--ready-timeout", default="30s", help="Start-up timeout.")
+@duration_option("--ready-timeout", default="2m", help="Start-up timeout.")
 @option(
     "--election",
     "with_election",
