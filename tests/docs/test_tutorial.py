@@ -17,11 +17,12 @@ PAGE = Path(__file__).parents[2] / "docs" / "start" / "tutorial.md"
 
 @pytest.mark.release("scenarios")
 @cloud_timeout
-def test_the_tutorial_works_as_written(tmp_path):
+def test_the_tutorial_works_as_written(tmp_path, monkeypatch):
     require_qemu()
     require_namespaces()
     if not linux.cached_image():
-        pytest.skip("the Linux guest has not been built; ./dev test builds it on Debian")
+        pytest.skip("the Linux guest cannot be built here; ./dev test builds it on Debian")
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))  # A new user has no image yet.
     commands = "".join(re.findall(r"```sh\n(.*?)```", PAGE.read_text(), re.DOTALL))
     start, _export, launch, commits, status, kill, show, boots = commands.splitlines()
     assert (start, kill) == ("./dev up --vms", "kill -9 PID")

@@ -12,11 +12,13 @@ from pathlib import Path
 from typing import Any
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.tasks import in_background
 from plasmacloud.client import Client, Txn, missing, put
 from plasmacloud.cluster.records import AUTO_MEMBERS, MACHINES
 from plasmacloud.cluster.roles import CLUSTER_PORT, IMAGE_PORT, STORE_PORT
 from plasmacloud.local_cluster.data_services import data_servers, suggest_data, urls_of
 from plasmacloud.local_cluster.iam import LOCAL_USER, identity_server, sign_in_link, suggest_login
+from plasmacloud.local_cluster.linux_guest import prepare_linux_guest
 from plasmacloud.local_cluster.machine import Machine
 from plasmacloud.local_cluster.reporter import Reporter, Table
 from plasmacloud.local_cluster.server_process import ServerProcess
@@ -114,7 +116,10 @@ class VmsSupervisor:
 
         install(cloud, bootstrap=False)
         try:
-            async with Client(self._plan.endpoints, timeout=1.0) as client:
+            async with (
+                in_background(prepare_linux_guest(self._reporter)),
+                Client(self._plan.endpoints, timeout=1.0) as client,
+            ):
                 self._machines = [Machine(each, network, client, self._reporter) for each in cloud.machines]
                 stages: list[Stage] = [self._machines, self._servers]
                 runner = StageRunner(stages, self._data_dir, self._ready_timeout_s, self._reporter)
