@@ -76,14 +76,17 @@ def test_a_mirror_reloads_its_keys_after_an_unexpected_error(store: Store) -> No
     run_with_client(store, work)
 
 
-def test_a_failing_subscriber_hides_no_change_from_the_others() -> None:
+def test_a_failing_subscriber_gets_its_keys_again_and_hides_none_from_the_others() -> None:
     mirror, part, told = Mirror(Mock(), [""]), Mirror(Mock(), [""]), []
     mirror._show(1, {b"deleted": Mock()})
     mirror._add_part(part)
-    mirror.subscribe(Mock(side_effect=[None, KeyError("a bug")]))
+    mirror.subscribe(failing := Mock(side_effect=[None, KeyError("a bug"), None, None]))
     mirror.subscribe(told.append)
     mirror._show(2, {b"deleted": None})
     assert (told[1:], list(part.view), part.revision) == ([["deleted"]], [], 2)
+    mirror._show(3, {b"next": Mock()})
+    mirror._show(4, {b"last": Mock()})
+    assert [call.args[0] for call in failing.call_args_list[2:]] == [["next", "deleted"], ["last"]]
 
 
 def test_a_mirror_reaches_revisions_that_change_only_other_keys(store: Store) -> None:
